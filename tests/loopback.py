@@ -5,7 +5,7 @@ processes, which `cluster` starts.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -67,11 +67,11 @@ class LoopbackServer:
         self.events: list[dict[str, Any]] = []
         self._prepared, self._loop, self._keys = prepared, loop, keys
         self._addresses: SimpleQueue[str] = SimpleQueue()
-        self._stops: list[Callable[[str], None]] = []
+        self._stop = loop.create_future()
         options = ServerOptions(
             listen, out, checkpoint_every=checkpoint_every, resume=resume, keys=keys, **others
         )
-        self._run = self._start(serve(prepared, options, self._observe, self._stops.append))
+        self._run = self._start(serve(prepared, options, self._observe, self._stop))
         self._run.add_done_callback(lambda _: self._addresses.put(""))  # if it cannot listen
         self.address = self._addresses.get(timeout=PATIENCE_S)
 
@@ -86,7 +86,7 @@ class LoopbackServer:
 
     def stop(self) -> dict[str, Any]:
         """Stop a run before its last round, and return its summary."""
-        self._loop.call_soon_threadsafe(self._stops[0], "stopped")
+        self._loop.call_soon_threadsafe(self._stop.set_result, "stopped")
         with raises("stopped", error=RoundError):
             self._run.result(PATIENCE_S)
         return self.summary()

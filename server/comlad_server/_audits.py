@@ -77,7 +77,7 @@ class Audits(ServerHook):
         self._max_bytes = estimator_state_bound(self._method.width, vectors)
         self._seconds = math.inf  # the duration of the last computation
         # The duration of a round excludes audits, which an attacker could prolong.
-        self._round_began, self._longest_round_s = math.inf, 0.0
+        self._audited_at, self._longest_round_s = -math.inf, 0.0
         self._is_stopped = False
         self._build = describe_build()
         # Attackers may know the seed, so the draws come from the operating system.
@@ -119,12 +119,10 @@ class Audits(ServerHook):
             )
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
-    def opening(self) -> None:
-        self._round_began = time.monotonic()
-
     def closed(self, closed: ClosedRound) -> None:
         """Request the states that the audit needs, before devices start the next round."""
-        self._longest_round_s = max(self._longest_round_s, time.monotonic() - self._round_began)
+        seconds = min(self._connections.dispatcher.elapsed, time.monotonic() - self._audited_at)
+        self._longest_round_s = max(self._longest_round_s, seconds)
         self._request_states(closed)
 
     def _request_states(self, closed: ClosedRound) -> None:
@@ -176,7 +174,7 @@ class Audits(ServerHook):
         upload.is_complete = chunk.last
         upload.timer.advance(max(len(upload.data) - upload.credited, 0), time.monotonic())
         upload.credited = max(upload.credited, len(upload.data))
-        self._connections.notify()
+        self._connections.changed.set()
         return True
 
     async def complete(self, closed: ClosedRound) -> None:
@@ -191,7 +189,7 @@ class Audits(ServerHook):
             else:
                 self._compute(audit, states)
             self._request_states(closed)
-        self._round_began = time.monotonic()
+        self._audited_at = time.monotonic()
         if audit.state_bytes and closed.state.round == self._auditor.rounds:  # no round is open
             self._connections.count_traffic(closed.opened.byte_count)
         audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered, *audit.first_wrong}
@@ -206,7 +204,7 @@ class Audits(ServerHook):
 
     def _announce(self, finding: Finding) -> None:
         fields = {"round": finding.round, "device": finding.device, "out": finding.out}
-        self._connections.observe({"event": "caught", **fields, "reason": finding.sentence})
+        self._connections.emit("caught", **fields, reason=finding.sentence)
         if finding.out:
             self._connections.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
@@ -223,21 +221,14 @@ class Audits(ServerHook):
         self._seconds = time.perf_counter() - started
 
     async def _states(self, audit: RoundAudit) -> dict[int, StateVectors | None]:
-        """Wait for the requested states, and return them for `RoundAudit.compute`."""
-        if self._uploads:
-            await self._wait_for_uploads()
-        states = {each.device: self._decode(self._uploads.get(each)) for each in audit.wanted()}
-        return {device: state for device, state in states.items() if state or not self._is_stopped}
-
-    async def _wait_for_uploads(self) -> None:
-        """Wait until every upload is complete or has stopped making progress."""
-        connections = self._connections
+        """Wait until every upload is complete or has stopped making progress, and decode them."""
         with suppress(RoundError):
             while not self._is_stopped and (seconds := self._send_requests()) > 0:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(seconds):
-                        await connections.wait_for_change()
-        connections.notify()  # the open round must learn of a stop too
+                await self._connections.wait_for_change(seconds)
+        if self._uploads:
+            self._connections.changed.set()  # the open round must learn of a stop too
+        states = {each.device: self._decode(self._uploads.get(each)) for each in audit.wanted()}
+        return {device: state for device, state in states.items() if state or not self._is_stopped}
 
     def _decode(self, upload: _Upload | None) -> StateVectors | None:
         if upload is not None and upload.is_complete:
@@ -256,13 +247,12 @@ class Rollbacks(ServerHook):
     async def closing(self) -> None:
         """Raises RoundError if the run is stopped. A resumed run then searches again."""
         if devices := self._rollback.suspects:
-            self._connections.observe({"event": "searching", "devices": devices})
+            self._connections.emit("searching", devices=devices)
             steps = self._rollback.search()
             while await asyncio.to_thread(next, steps, False):
-                self._connections.notify()
+                self._connections.changed.set()
                 await self._connections.wait_for_change()
 
     def closed(self, closed: ClosedRound) -> None:
         if (record := self._rollback.last) is not None:
-            fields = {**record._asdict(), "reason": record.sentence}
-            self._connections.observe({"event": "rollback", **fields})
+            self._connections.emit("rollback", **record._asdict(), reason=record.sentence)

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from itertools import islice
@@ -57,25 +58,22 @@ class Connections:
         self.late = LateDevices(observe)
         self.slow = SlowDevices(roster.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)
-        self._fault_round, self._faults = -1, dict[str, int]()  # announced in it, by kind
-        self._streams: dict[int, Stream] = {}  # all streams that have joined, by device id
-        self._tokens: dict[bytes, Stream] = {}  # the same streams, by token
-        self.dispatcher = Dispatcher(roster, self._streams, self.traffic.current, self._sending)
+        self._faults = Counter[str]()  # the number announced in the open round, by kind
+        self.streams: dict[bytes, Stream] = {}  # all streams that have joined, by token
+        self._by_device: dict[int, Stream] = {}  # the same streams
+        self.dispatcher = Dispatcher(roster, self._by_device, self.traffic, self.hooks)
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
-        self._changed = asyncio.Event()
+        self.changed = asyncio.Event()  # wakes up `wait_for_change`
         self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
         """Send a round to its participants, and decide which replies to wait for."""
         self.dispatcher.opened = opened
-        self.traffic.opened(opened)
+        self._faults.clear()
+        self.traffic.current = self.traffic.unrecorded[opened.plan.round] = opened.byte_count
         self.dispatcher.open(opened, self._asked(), self.ready_devices)
-
-    def _sending(self, devices: tuple[int, ...]) -> None:
-        for hook in self.hooks:
-            hook.sending_round(devices)
 
     def receive(self, stream: Stream, data: bytes) -> None:
         """Pass a message to the open round; raises MessageError if the stream must be cut off."""
@@ -91,7 +89,7 @@ class Connections:
         if opened is not None and not (exchange is not None and is_empty_reply(data)):
             self._receive_reply(stream, opened, data)
         else:
-            self.traffic.current().add_message(Direction.UP, [stream.devices], len(data))
+            self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
             if opened is None:  # a part of a late reply is lost, and with it the whole reply
                 self.roster.free(stream.devices)
             if exchange is None and not stream.rejections.due_replies:
@@ -99,7 +97,11 @@ class Connections:
         if exchange is not None:
             exchange.up_bytes += len(data)
             if ends_reply(data):
-                self._end_exchange(stream, exchange)
+                self.dispatcher.replied(stream, exchange)
+                if self.roster.devices.grace_factor:  # any reply may shorten the grace period
+                    self.changed.set()
+                if not exchange.is_open(opened):
+                    self.slow.replied_late(exchange)
 
     def _decline(self, stream: Stream, exchange: Exchange) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
@@ -109,14 +111,7 @@ class Connections:
                 raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
             self._open.cohort.declined.update(stream.devices)
             self.dispatcher.awaited.difference_update(stream.devices)
-            self._changed.set()
-
-    def _end_exchange(self, stream: Stream, exchange: Exchange) -> None:
-        self.dispatcher.replied(stream, exchange)
-        if self.roster.devices.grace_factor:  # any reply may end or shorten the grace period
-            self._changed.set()
-        if not exchange.is_open(self._open):
-            self.slow.replied_late(exchange)
+            self.changed.set()
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
         """Pass on a reply and send its Rejections; raises MessageError if there are too many."""
@@ -136,19 +131,17 @@ class Connections:
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
             raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
         if opened.cohort.all_replied(self.dispatcher.awaited):
-            self._changed.set()
+            self.changed.set()
 
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
         cohort, number = opened.cohort, opened.plan.round
-        if number != self._fault_round:
-            self._fault_round, self._faults = number, {}
         for kind, known in (("rejected", cohort.rejected.items()), ("stray", opened.replies.stray)):
             # Read from the end, so that earlier faults are not visited again for every reply.
-            newest = [*islice(reversed(known), len(known) - self._faults.get(kind, 0))]
+            newest = [*islice(reversed(known), len(known) - self._faults[kind])]
             for i, reason in reversed(newest):
                 if kind == "stray" or i not in cohort.excluded:
-                    self.observe({"event": kind, "round": number, "device": i, "reason": reason})
+                    self.emit(kind, round=number, device=i, reason=reason)
             self._faults[kind] = len(known)
 
     # The interface for TrainingService.
@@ -169,7 +162,7 @@ class Connections:
         if (seconds := self._backoff.remaining(stream.backoff_keys, now)) > 0:
             reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
-        older = {self._streams[i]: i for i in stream.devices if i in self._streams}
+        older = {self._by_device[i]: i for i in stream.devices if i in self._by_device}
         is_own = all(is_same_key(stream.process_key, each.process_key) for each in older)
         if not (replace or is_own):
             taken = min(older.values())
@@ -185,13 +178,13 @@ class Connections:
             self.dispatcher.dismiss(set(replaced.devices).difference(stream.devices))
             reason = "replaced by a newer connection of the same devices"
             replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
-        self._streams.update(dict.fromkeys(stream.devices, stream))
-        self._tokens[stream.token] = stream
+        self._by_device.update(dict.fromkeys(stream.devices, stream))
+        self.streams[stream.token] = stream
         if self.traffic.links is not None:
             self.traffic.links.add(stream)
         self.final.joined(stream)
         if self.final.is_due(stream):
-            self._changed.set()
+            self.changed.set()
         for device in stream.devices:
             self.roster.readmit(device)
         return self.dispatcher.joined(stream)
@@ -206,18 +199,18 @@ class Connections:
             stream.send_checkpoints(self._checkpoints)
         self.dispatcher.ready(stream, resume)
         self.final.offer(stream)
-        self._changed.set()
+        self.changed.set()
 
     def receive_report(self, stream: Stream, data: bytes) -> None:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
-        self.traffic.current().add_message(Direction.UP, [stream.devices], len(data))
+        self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
         round, reports = parse_report(data, stream.devices)
         if round <= stream.last_reported:
             reason = f"the Report for round {round} follows round {stream.last_reported}"
             raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
         stream.last_reported = round
         if self.final.confirm(stream, round, reports):
-            self._changed.set()
+            self.changed.set()
             if self.late.finished is not None:
                 self.late.tell_later(stream)
         elif self._open is not None and not self.run_is_over:
@@ -225,7 +218,7 @@ class Connections:
 
     def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
         """Find a stream by its token; raises MessageError unless it belongs to the caller."""
-        if (stream := self._tokens.get(token)) is None:  # it may have ended a moment ago
+        if (stream := self.streams.get(token)) is None:  # it may have ended a moment ago
             reason = "no stream with this token is open; use the token from the latest Welcome"
             raise MessageError(reason, Status.UNAVAILABLE, key="token", code="unknown-name")
         if identity is not None and not all(device in identity for device in stream.devices):
@@ -235,7 +228,7 @@ class Connections:
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
         """Return the server's copy of a device's estimator state, or raise MessageError."""
-        if self._streams.get(device) is not stream:
+        if self._by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
             raise _unexpected(reason, Status.PERMISSION_DENIED, "device_id")
         if self._open is None or self._open.replies.plan_of(device).plan_id != plan_id:
@@ -246,39 +239,36 @@ class Connections:
         stream.recovered.add(device)
         self._open.cohort.recovered.add(device)
         event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
-        self.observe({"event": event, "round": self._open.plan.round, "device": device})
+        self.emit(event, round=self._open.plan.round, device=device)
         return self._open.estimator_states.get(device, {})
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
-        if stream.token in self._tokens:  # otherwise the server has already removed it
+        if stream.token in self.streams:  # otherwise the server has already removed it
             self.dispatcher.left(stream)
-        self._remove(stream)
+            self._remove(stream)
+        stream.close()
 
     def _dismiss(self, stream: Stream) -> None:
         """Remove a stream that the server ends; the open round does not wait for it."""
-        if stream.token in self._tokens:  # otherwise a newer stream may have its devices
+        if stream.token in self.streams:  # otherwise a newer stream may have its devices
             self.dispatcher.dismiss(stream.devices)
-        self._remove(stream)
+            self._remove(stream)
 
     def _remove(self, stream: Stream) -> None:
-        """Remove a stream. This is idempotent."""
-        had_joined = self._tokens.pop(stream.token, None) is not None
+        del self.streams[stream.token]
         for device in stream.devices:
-            if self._streams.get(device) is stream:
-                del self._streams[device]
-        if had_joined:
-            byte_count = self.traffic.current() if stream in self.ready else self.totals.setup
-            self.traffic.count([stream], self.ready, byte_count)
-        if stream in self.ready:
-            self.ready.remove(stream)
-            self.ready_devices.difference_update(stream.devices)
-            if not self.run_is_over:
-                self._announce("gone", stream)
-        elif had_joined and not self.run_is_over:
+            del self._by_device[device]
+        was_ready, traffic = stream in self.ready, self.traffic
+        traffic.count([stream], self.ready, traffic.current if was_ready else self.totals.setup)
+        self.ready.discard(stream)
+        self.ready_devices.difference_update(stream.devices)
+        if was_ready and not self.run_is_over:
+            self._announce("gone", stream)
+        elif not self.run_is_over:
             self._announce("not_ready", stream, peer=stream.peer)
         stream.close()
-        self._changed.set()
+        self.changed.set()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
         """Remove a stream that has violated the protocol, and suspend its devices."""
@@ -298,14 +288,9 @@ class Connections:
     def reject_stranger(self, reason: str) -> None:
         """Count a peer that was rejected before it joined."""
         self.totals.strangers += 1
-        self.observe({"event": "stranger", "reason": reason})
+        self.emit("stranger", reason=reason)
 
     # The interface for TrainingRun.
-
-    @property
-    def streams(self) -> list[Stream]:
-        """All streams that have joined."""
-        return [*self._tokens.values()]
 
     @property
     def absent_devices(self) -> list[int]:
@@ -313,19 +298,13 @@ class Connections:
         devices = range(self.roster.devices.count)
         return sorted(set(devices).difference(self.ready_devices, self.roster.excluded))
 
-    @property
-    def absent_count(self) -> int:
-        """The length of `absent_devices`, without a walk over all devices."""
-        excluded = sum(device not in self.ready_devices for device in self.roster.excluded)
-        return self.roster.devices.count - len(self.ready_devices) - excluded
-
     def stream_of(self, device: int) -> Stream | None:
         """The stream of a device, if it is ready."""
-        return self._streams[device] if device in self.ready_devices else None
+        return self._by_device[device] if device in self.ready_devices else None
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it are banned."""
-        if (stream := self._streams.get(device)) and (refusal := self._refusal(stream)):
+        if (stream := self._by_device.get(device)) and (refusal := self._refusal(stream)):
             self._dismiss(stream)
             stream.end(refusal)
 
@@ -350,54 +329,54 @@ class Connections:
     def count_traffic(self, byte_count: ByteCount | None = None) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
         asked = self._asked(with_late=True)
-        self.traffic.count(asked, self.ready, byte_count or self.traffic.current())
+        self.traffic.count(asked, self.ready, byte_count or self.traffic.current)
 
-    async def wait_for_change(self) -> None:
-        """Wait until a stream joins or leaves, or all awaited devices have replied.
+    async def wait_for_change(self, timeout_s: float | None = None) -> bool:
+        """Wait until a stream joins or leaves, or the round may close; False after the timeout.
 
         Raises:
             RoundError: The run was stopped.
         """
-        await self._changed.wait()
-        self._changed.clear()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self.changed.wait()
+        except TimeoutError:
+            return False
+        self.changed.clear()
         if self._stop_reason is not None:
             raise RoundError(self._stop_reason, code="stopped")
-
-    def notify(self) -> None:
-        """Wake up `wait_for_change`."""
-        self._changed.set()
+        return True
 
     def stop(self, reason: str) -> None:
         """Make `wait_for_change` raise RoundError."""
         self._stop_reason = reason
         self.late.stop()
-        self.observe({"event": "stopping", "reason": reason})
-        self._changed.set()
+        self.emit("stopping", reason=reason)
+        self.changed.set()
 
     def interrupt(self) -> None:
         """End all streams of a resumable run, so that the devices try to reconnect."""
         reason = "the run was stopped and may be resumed"
-        for stream in self.streams:
+        for stream in self.streams.values():
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     async def deliver_final_model(self, seconds: float) -> None:
         """Offer the final model, and wait up to `seconds` for the devices that asked for it."""
         for stream in self.ready:
             self.final.offer(stream)
-        now = asyncio.get_running_loop().time
-        end = limit = now() + seconds
-        with suppress(TimeoutError, RoundError):  # RoundError: the server is being stopped
+        end = limit = time.monotonic() + seconds
+        with suppress(RoundError):  # the server is being stopped
             while self.final.pending and self._stop_reason is None:
-                are_gone = self.final.pending.isdisjoint(self._streams)
-                end = min(end, now() + _RETURN_S) if are_gone else limit
-                async with asyncio.timeout_at(end):
-                    await self.wait_for_change()
+                are_gone, now = self.final.pending.isdisjoint(self._by_device), time.monotonic()
+                end = min(end, now + _RETURN_S) if are_gone else limit
+                if not await self.wait_for_change(end - now):
+                    return
 
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
-        busy = [device for device, stream in self._streams.items() if self.final.is_due(stream)]
+        busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
         self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
-        await self.late.tell([each for each in self.streams if not self.final.is_due(each)])
+        await self.late.tell([x for x in self.streams.values() if not self.final.is_due(x)])
 
     @property
     def _open(self) -> OpenRound | None:
@@ -408,15 +387,17 @@ class Connections:
         if self._open is None or (participants := self._open.plan.participants) is None:
             return self.ready
         devices = self._open.cohort.devices if with_late else participants
-        streams = {self._streams[device] for device in devices if device in self._streams}
-        return streams & self.ready
+        return {self._by_device[device] for device in self.ready_devices.intersection(devices)}
 
     def warn(self, warnings: Iterable[str]) -> None:
         for warning in warnings:
-            self.observe({"event": "warning", "reason": warning})
+            self.emit("warning", reason=warning)
 
     def _announce(self, event: str, stream: Stream, **fields: str) -> None:
-        self.observe({"event": event, "devices": list(stream.devices), **fields})
+        self.emit(event, devices=list(stream.devices), **fields)
+
+    def emit(self, event: str, **fields: object) -> None:
+        self.observe({"event": event, **fields})
 
 
 def _unexpected(reason: str, status: Status, key: str = "") -> MessageError:

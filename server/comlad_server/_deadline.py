@@ -1,9 +1,7 @@
 """Wait for devices to join, and for the replies of a round until its deadline."""
 
-import asyncio
 import math
 import time
-from contextlib import suppress
 
 from comlad.engine import SHORTEST_DEADLINE_S, SILENCE_S
 from comlad.errors import RoundError
@@ -16,13 +14,11 @@ _MEASURE_S, _LOG_S = 1.0, 30.0
 
 
 class ReplyWait:
-    """The wait for the replies of one round."""
-
     def __init__(self, opened: OpenRound, connections: Connections, recorder: Recorder) -> None:
         self._cohort, self._connections, self._recorder = opened.cohort, connections, recorder
         self._roster, self._dispatcher = connections.roster, connections.dispatcher
         self._devices = self._roster.devices
-        self._opened_at = self._logged_at = time.monotonic()
+        self._logged_at = time.monotonic()
         self._elapsed = 0.0  # since the broadcast, at the last test of the grace period
 
     async def run(self) -> None:
@@ -47,31 +43,32 @@ class ReplyWait:
             # Only missing devices can still reply: a rejected one has no second chance.
             if devices.too_few == "stop" or not left or not cohort.missing:
                 raise RoundError(reason, code=too_few.code)
-            fields = {"round": cohort.round, "reason": reason, "left": left}
-            self._connections.observe({"event": "repeated", **fields})
+            self._connections.emit("repeated", round=cohort.round, reason=reason, left=left)
             await wait_until_startable(self._connections, self._recorder)
             seconds, left = devices.deadline_s or SILENCE_S, left - 1
             dispatcher.repeat_deadline()
 
     async def _wait_one_deadline(self, seconds: float) -> bool:
         """Wait until the round may close or its deadline passes; return True if the run is over."""
-        connections, dispatcher, now = self._connections, self._dispatcher, time.monotonic()
-        end, next_check = now + seconds, now + min(seconds, _MEASURE_S)
+        connections, dispatcher, cohort = self._connections, self._dispatcher, self._cohort
+        end, next_check = (now := time.monotonic()) + seconds, now + min(seconds, _MEASURE_S)
         while not self._may_close():
             if (now := time.monotonic()) >= next_check:
                 dispatcher.measure_progress()
                 if now >= end and not self._is_extended():
                     self._announce_late()
                     return False
-                self._announce_waiting(now)
+                if now - self._logged_at >= _LOG_S and (missing := sorted(cohort.missing)):
+                    self._logged_at, age = now, dispatcher.elapsed
+                    connections.emit("long_round", round=cohort.round, seconds=age, devices=missing)
                 next_check = min(now + _MEASURE_S, end) if now < end else now + _MEASURE_S
                 continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(next_check - now, self._grace_left())):
-                    await connections.wait_for_change()
+            grace_s = self._roster.grace.seconds - self._elapsed
+            timeout_s = min(next_check - now, grace_s) if grace_s > 0 else next_check - now
+            await connections.wait_for_change(timeout_s)
             if await self._recorder.poll():
                 return True
-            if not connections.ready and self._roster.shortfall(self._cohort):
+            if not connections.ready and self._roster.shortfall(cohort):
                 await wait_until_startable(connections, self._recorder)  # suspends the deadline
                 end = time.monotonic() + seconds
         return False
@@ -81,11 +78,6 @@ class ReplyWait:
         if self._roster.grace_has_ended(self._cohort, self._elapsed):
             return True
         return self._cohort.all_replied(self._dispatcher.awaited) and self._has_enough()
-
-    def _grace_left(self) -> float:
-        """The seconds until the grace period ends; infinite if it had ended in `_may_close`."""
-        left = self._roster.grace.seconds - self._elapsed
-        return left if left > 0 else math.inf
 
     def _is_extended(self) -> bool:
         """Return True if the default deadline waits on, because a needed device makes progress."""
@@ -99,16 +91,8 @@ class ReplyWait:
         if missing := sorted(self._cohort.missing):
             for exchange in self._dispatcher.deadline_missed(missing):
                 self._connections.slow.overdue(exchange)
-            event = {"event": "late", "round": self._cohort.round, "devices": missing}
-            if self._devices.deadline_s is None:
-                event["waited_s"] = time.monotonic() - self._opened_at
-            self._connections.observe(event)
-
-    def _announce_waiting(self, now: float) -> None:
-        if now - self._logged_at >= _LOG_S and (missing := sorted(self._cohort.missing)):
-            self._logged_at = now
-            fields = {"round": self._cohort.round, "seconds": now - self._opened_at}
-            self._connections.observe({"event": "long_round", **fields, "devices": missing})
+            waited = {} if self._devices.deadline_s else {"waited_s": self._dispatcher.elapsed}
+            self._connections.emit("late", round=self._cohort.round, devices=missing, **waited)
 
     def _has_enough(self) -> bool:
         if not self._roster.shortfall(self._cohort):
@@ -124,11 +108,12 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
     Raises:
         RoundError: The connection limit keeps the missing devices out, or the run was stopped.
     """
-    devices, ready = connections.roster.devices, connections.ready
-    now, deadline_s = asyncio.get_running_loop().time, devices.deadline_s or SHORTEST_DEADLINE_S
+    roster, ready, present = connections.roster, connections.ready, connections.ready_devices
+    devices = roster.devices
+    now, deadline_s = time.monotonic, devices.deadline_s or SHORTEST_DEADLINE_S
     had_quorum, end = False, now() + deadline_s
-    while missing := connections.absent_count:
-        has_quorum = len(connections.ready_devices) >= (devices.quorum or devices.count)
+    while missing := devices.count - len(present) - len(set(roster.excluded) - present):
+        has_quorum = len(present) >= (devices.quorum or devices.count)
         may_be_full = not has_quorum and len(ready) >= max_connections
         if may_be_full and len({stream.peer for stream in ready}) >= max_connections:
             raise RoundError(
@@ -139,13 +124,10 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
         if has_quorum and not had_quorum:
             end = now() + deadline_s
         had_quorum = has_quorum
-        try:
-            async with asyncio.timeout_at(end):
-                await connections.wait_for_change()
-        except TimeoutError:
+        if not await connections.wait_for_change(end - now()):
             if has_quorum:
                 return
-            connections.observe({"event": "waiting", "devices": connections.absent_devices})
+            connections.emit("waiting", devices=connections.absent_devices)
             end = now() + deadline_s
 
 
@@ -160,5 +142,5 @@ async def wait_until_startable(connections: Connections, recorder: Recorder) -> 
         if (now := time.monotonic()) >= next_event:
             # The event lists all absent devices, so a large run cannot afford one per join.
             next_event = now + roster.devices.count // 1000 / 10
-            connections.observe({"event": "waiting", "devices": connections.absent_devices})
+            connections.emit("waiting", devices=connections.absent_devices)
         await connections.wait_for_change()

@@ -4,7 +4,6 @@ import asyncio
 import math
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 from comlad.aggregation import Aggregation
 from comlad.coding import DecodableCoding
@@ -13,7 +12,7 @@ from comlad.datasets import Scales
 from comlad.engine import Arithmetic, ArithmeticProbe, Roster
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.runs import RoundRecord, SiteReport, printable
+from comlad.runs import SiteReport, printable
 from comlad.wire import ReadyClaims
 from comlad_server._events import Event
 
@@ -30,10 +29,10 @@ class Claims:
         self.samples: dict[int, int] = {}  # by device id
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
-        self._reports: dict[int, SiteReport] = {}
+        self.reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
         self._rounds: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
-        self._mismatched: dict[int, str] = {}  # builds that round differently
+        self.mismatched: dict[int, str] = {}  # builds that round differently, until recorded
         self._warnings: list[str] = []  # about the weights
         self._checked = 0  # the number of devices that these warnings cover
 
@@ -58,7 +57,7 @@ class Claims:
         is_new = any(self._builds.get(device) != (build, differs) for device in devices)
         self._builds |= dict.fromkeys(devices, (build, differs))
         if is_new and differs:
-            self._mismatched |= dict.fromkeys(devices, build)
+            self.mismatched |= dict.fromkeys(devices, build)
         return is_new
 
     def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
@@ -68,18 +67,7 @@ class Claims:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
             if report.round > self._rounds.get(device, -1):
-                self._rounds[device], self._reports[device] = report.round, report
-
-    def take_reports(self) -> dict[int, SiteReport]:
-        """The latest report of each device since the last call."""
-        reports, self._reports = self._reports, {}
-        return reports
-
-    def recorded_in(self, record: RoundRecord) -> RoundRecord:
-        """Add the mismatched builds since the last call to a record."""
-        if self._mismatched:
-            record, self._mismatched = replace(record, unlike=self._mismatched), {}
-        return record
+                self._rounds[device], self.reports[device] = report.round, report
 
 
 class Fingerprints:

@@ -7,37 +7,32 @@ reply counts in the open round, it waits for the next one.
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from comlad.engine import SILENCE_S, Roster
-from comlad.runs import ByteCount
 from comlad.session import OpenRound
 from comlad.wire import Resume, Uploads
 from comlad_server._exchanges import Exchange, Progress
+from comlad_server._hooks import ServerHook
 from comlad_server._limits import StragglerPolicy
 from comlad_server._stream import Stream
+from comlad_server._traffic import TrafficCounter
 
 
 class Dispatcher:
-    """Sends rounds, and keeps the latest exchange of each device.
-
-    Args:
-        streams: The streams that have joined, by device id; the caller keeps it up to date.
-        byte_count: Returns the count to which a message is charged when it is sent.
-        on_send: Called with a stream's devices before they are sent a round from its start.
-    """
+    """Sends rounds, and keeps each device's latest exchange. The caller updates `streams`."""
 
     def __init__(
         self,
         roster: Roster,
         streams: Mapping[int, Stream],
-        byte_count: Callable[[], ByteCount],
-        on_send: Callable[[tuple[int, ...]], object] = lambda _: None,
+        traffic: TrafficCounter,
+        hooks: Sequence[ServerHook] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         devices = roster.devices
         self._roster, self._devices, self._streams, self._clock = roster, devices, streams, clock
-        self._byte_count, self._on_send = byte_count, on_send
+        self._byte_count, self._hooks = lambda: traffic.current, hooks
         self.opened: OpenRound | None = None  # None between rounds
         self.awaited: set[int] = set()  # the devices whose replies the open round waits for
         self._opened_at, self._uploads = 0.0, Uploads()
@@ -176,7 +171,9 @@ class Dispatcher:
 
     @property
     def _is_outage(self) -> bool:
-        return self._stragglers.is_outage(len(self._disconnected))
+        """True if so many devices have disconnected that the rest would train with a lower f."""
+        most = max(self._devices.tolerated_per_round, 1)
+        return self._devices.quorum is None and len(self._disconnected) > most
 
     def _median_s(self) -> float:
         """The median reply time of the devices that have replied or are awaited; maybe infinite."""
@@ -201,8 +198,9 @@ class Dispatcher:
     def _send(
         self, stream: Stream, opened: OpenRound, now: float, progress: Progress | None = None
     ) -> None:
-        self._on_send(devices := stream.devices)
-        base, plan = stream.base_for(opened.broadcast), opened.plan
+        for hook in self._hooks:
+            hook.sending_round(stream.devices)
+        devices, base, plan = stream.devices, stream.base_for(opened.broadcast), opened.plan
         size = opened.broadcast.size(devices, base)
         progress = progress or Progress(now, self._devices.min_bytes_per_s)
         exchange = Exchange(

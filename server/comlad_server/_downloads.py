@@ -9,10 +9,11 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from comlad.errors import MessageError, Status
 from comlad_server._events import Observer, format_devices
-from comlad_server._limits import ExponentialBackoff, PerPeerLock, ProgressTimer
+from comlad_server._limits import ExponentialBackoff, ProgressTimer
 from comlad_server._stream import Stream
 
 # The time that a device may take without progress, for example to load its model. It doubles after
@@ -49,7 +50,7 @@ class Downloads:
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
         self._sending = 0  # the number of transfers in progress
         # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
-        self._lock = PerPeerLock()
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
         self._timeouts, self._fetched_bytes = Counter[int](), Counter[int]()  # by device id
         self._backoff = ExponentialBackoff(*_PAUSE_S)
         self._next_report: asyncio.TimerHandle | None = None
@@ -99,7 +100,8 @@ class Downloads:
             dataset: The offsets that are sent, if this is the dataset. Bytes that the stream has
                 fetched before are not progress.
         """
-        async with self.while_progressing(stream) as progress, self._lock.of(stream.peer):
+        lock = self._locks.setdefault(stream.peer, asyncio.Lock())
+        async with self.while_progressing(stream) as progress, lock:
             if dataset is not None:
                 self._throttle(stream, dataset.stop)
                 progress.dataset_bytes = dataset.stop

@@ -35,7 +35,6 @@ class FinalModel:
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
 
     def joined(self, stream: Stream) -> None:
-        """Record whether the devices of a new stream want the model."""
         self.pending.difference_update(stream.devices)
         if stream.wants_model:
             self.pending.update(stream.devices)

@@ -1,24 +1,38 @@
-"""Events of a run, for the log, the live status and stdout.
+"""The events of a run, and their text on stdout and in the log.
 
-An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names.
+An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names. With
+--log-format json, each log line also contains the event's fields.
 """
 
 import json
 import logging
+import math
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, Final
 
-logger = logging.getLogger(__name__)
+from comlad.config import EXPIRY_WARNING_S
+from comlad.runs import (
+    RoundRecord,
+    RunStatus,
+    describe_metrics,
+    device_table,
+    printable,
+    site_metrics,
+)
+
+logger = logging.getLogger("comlad_server")
 
 Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
 _MAX_IDS = 10
 # The events that are printed on stdout as text.
-TEXTS = {
+_TEXTS = {
     "listening": "listening on {address}",
     "page": "dashboard on {url}",
     "waiting": "still waiting for {devices}",
@@ -26,10 +40,63 @@ TEXTS = {
     "delivering": "sending the final model to {devices}",
     "finished": "finished; results in {directory}",
 }
-# The events that --json prints in addition to rounds.
-_PRINTED = {*TEXTS, "metrics", "started", "resumed", "caught", "rollback", "stopped"}
+# The events that --json prints.
+_PRINTED = {*_TEXTS, "round", "metrics", "started", "resumed", "caught", "rollback", "stopped"}
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
+# The minimum interval between two lines about rejected connections.
+_STRANGERS_S = 1.0
+# A straggler sends a stray reply in every round, so limit the lines per device and period.
+_STRAY_LINES, _STRAY_S = 3, 60.0
+# The minimum interval between two lines about the same certificate.
+_EXPIRY_S = 86400.0
+# The longest warning, in characters.
+_MAX_WARNING = 1000
+
+# The events that map to a single line, by log level; the highest level of an event applies.
+_INFO = _TEXTS | {
+    "metrics": "metrics on http://{address}/metrics",
+    "resumed": "resuming at round {round} from {file}",
+    "started": "starting at round {round}",
+    "arithmetic_match": "{devices}: floating-point results match the server's",
+    "ready": "{devices} ready",
+    "recovered": "restored the lost estimator state of device {device}",
+    "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
+    "long_round": "round {round}: still waiting for {devices} after {seconds:.0f} s",
+    "told": "told {devices} that the run is over",
+}
+_WARNINGS = {
+    "waiting": "waiting for {devices}",
+    "arithmetic_mismatch": "{devices}: floating-point results differ from the server's ({build}); "
+    "{effect}",
+    "not_ready": "{devices} at {peer} disconnected during setup; see the device log for the reason",
+    "gone": "{devices} disconnected",
+    "replaced": "{devices} reconnected; closed the old connection",
+    "lost_state": "device {device} lost its estimator state, which the server cannot fully "
+    "restore; the model will differ from that of an uninterrupted run",
+    "late": "round {round}: {devices} missed the deadline",
+    "rejected": "rejected reply of device {device}: {reason}",
+    "cut_off": "cut off {devices}: {reason}",
+    "revoked": "closed the connection of {devices}: {reason}",
+    "caught": "{reason}",
+    "searching": "recomputing the earlier updates of {devices}",
+    "rollback": "{reason}",
+    "repeated": "{reason}; the round stays open",
+    "warning": "{reason}",
+    "stopping": "stopping: {reason}",
+    "stopped": "the run ended early: {reason}",
+    "already_finished": "the run in {directory} has already finished; keeping its results",
+    "staying": "waiting up to {seconds:g} s (--stay) to tell {devices} that the run is over",
+}
+_DEFAULT_DEADLINE = (
+    "round {round}: no reply from {devices} after {waited_s:.0f} s. Without [devices] deadline_s, "
+    "a round stops waiting for a device that is disconnected, makes no progress for about a "
+    "minute, or computes much longer than the median. If enough others reply, training continues "
+    "without it until it replies or reconnects; set deadline_s to wait longer"
+)
+_ERRORS = {"no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"}
+_LEVELS = {logging.INFO: _INFO, logging.WARNING: _WARNINGS, logging.ERROR: _ERRORS}
+_LINES = {kind: (level, text) for level, texts in _LEVELS.items() for kind, text in texts.items()}
 
 
 def fan_out(observers: Iterable[Observer]) -> Observer:
@@ -50,34 +117,33 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
 def event_printer(as_json: bool, json_log: bool = False) -> Observer:
     """An observer that prints the progress of the run on stdout, as text or as JSON lines.
 
-    It prints no text next to a JSON log, or on a terminal where the log shows the same lines.
+    It prints no text next to a JSON log, with which containers merge stdout, or on a terminal where
+    the log shows the same lines.
     """
     is_logged = sys.stdout.isatty() and sys.stderr.isatty() and logger.isEnabledFor(logging.INFO)
     next_round_s = 0.0
     evaluated: Any = None  # the latest evaluated record, which may not have been printed
 
-    def print_event(event: Event) -> None:
-        if as_json:
-            with suppress(BrokenPipeError):  # the run continues without its reader
-                print(json.dumps(event), flush=True)
-        elif event["event"] in TEXTS and not (json_log or is_logged):
-            print(format_event(TEXTS[event["event"]], event), flush=True)
-
     def observe(event: Event) -> None:
         nonlocal next_round_s, evaluated
-        if event["event"] == "round" and (event["record"].metrics or event["record"].sites):
-            evaluated = event["record"]
-        if event["event"] in _PRINTED:
-            print_event(event)
-        elif event["event"] == "round" and (now := time.monotonic()) >= next_round_s:
+        if (kind := event["event"]) == "round":
+            record = event["record"]
+            evaluated = record if record.metrics or record.sites else evaluated
+            if (now := time.monotonic()) < next_round_s:
+                return
             next_round_s = now + _PRINT_INTERVAL_S
             metrics = {} if evaluated is None else evaluated.progress()
-            print_event({"event": "round", **metrics, "round": event["record"].round})
+            event = {"event": kind, **metrics, "round": record.round}
+        if as_json and kind in _PRINTED:
+            with suppress(BrokenPipeError):  # the run continues without its reader
+                print(json.dumps(event), flush=True)
+        elif kind in _TEXTS and not (json_log or is_logged):
+            print(_format_event(_TEXTS[kind], event), flush=True)
 
     return observe
 
 
-def format_ids(devices: Sequence[int | str]) -> str:
+def _format_ids(devices: Sequence[int | str]) -> str:
     """Join ids or names, shortening a long list to "0, 1, ... and 5 more"."""
     shown = ", ".join(map(str, devices[:_MAX_IDS]))
     more = len(devices) - _MAX_IDS
@@ -86,8 +152,142 @@ def format_ids(devices: Sequence[int | str]) -> str:
 
 def format_devices(devices: Sequence[int]) -> str:
     """Format ids as "device 3" or "devices 3, 4"."""
-    return f"device{'s' * (len(devices) != 1)} {format_ids(devices)}"
+    return f"device{'s' * (len(devices) != 1)} {_format_ids(devices)}"
 
 
-def format_event(template: str, event: Event) -> str:
+def _format_event(template: str, event: Event) -> str:
     return template.format_map(event | {"devices": format_devices(event.get("devices", ()))})
+
+
+class EventLog:
+    """Logs events, and summarises bursts of faults. `clock` is monotonic; `date` is Unix time."""
+
+    def __init__(
+        self,
+        devices: int,
+        clock: Callable[[], float] = time.monotonic,
+        date: Callable[[], float] = time.time,
+    ) -> None:
+        self._devices, self._clock, self._date = devices, clock, date
+        # Stray replies by device, in the last round with any.
+        self._round = -1
+        self._stray: Counter[int] = Counter()
+        self._stray_lines: Counter[int] = Counter()  # by device
+        self._stray_since_s = -math.inf
+        self._strangers, self._stranger_logged_s = 0, -math.inf  # since the last line about one
+        self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
+        self._downloading: set[int] = set()  # these devices are connected, but not ready
+
+    def observe(self, event: Event) -> None:
+        if "reason" in event:
+            # A warning is the server's own text, and its end names the fix.
+            text, is_own = event["reason"], event["event"] == "warning"
+            event = event | {"reason": printable(text, _MAX_WARNING) if is_own else printable(text)}
+        if event["event"] == "downloading":
+            self._downloading = set(event["devices"])
+        elif event["event"] in ("ready", "not_ready"):
+            self._downloading.difference_update(event["devices"])
+        elif event["event"] == "waiting":
+            event = event | {"devices": sorted(set(event["devices"]) - self._downloading)}
+        match event["event"]:
+            case "waiting" if not event["devices"]:
+                pass
+            case "round":
+                self._log_round(event["record"])
+            case "stray":
+                self._log_stray(event)
+            case "stranger":
+                self._log_stranger(event)
+            case "certificates":
+                self._log_expiring(event["expires"])
+            case "waiting" if len(event["devices"]) == self._devices:
+                logger.warning("no device is connected; waiting", extra=event)
+            case kind if kind in _LINES:
+                level, text = _LINES[kind]
+                text = _DEFAULT_DEADLINE if "waited_s" in event else text
+                if logger.isEnabledFor(level):
+                    logger.log(level, "%s", _format_event(text, event), extra=event)
+
+    def _log_round(self, record: RoundRecord) -> None:
+        number = record.round
+        if self._stray and self._round <= number:
+            self._log_stray_counts()
+        if logger.isEnabledFor(logging.INFO):
+            fields = {
+                "event": "round",
+                **record.progress(),
+                "update_norm": record.update_norm,
+                "missing": sorted(record.participation.missing),
+                "seconds": record.seconds,
+                "phases": record.phases,
+            }
+            if texts := describe_metrics({**record.metrics, **site_metrics(record.sites)}, 6):
+                logger.info("round %d: %s", number, ", ".join(texts), extra=fields)
+            else:
+                logger.info("round %d closed", number, extra=fields)
+        if record.skipped is not None:
+            fields = {"event": "skipped", "round": number, "reason": record.skipped}
+            logger.warning("round %d skipped: %s", number, record.skipped, extra=fields)
+
+    def _log_stray(self, event: Event) -> None:
+        """Log the first stray reply of a device in a round, and count the others."""
+        device = event["device"]
+        if event["round"] != self._round:
+            self._log_stray_counts()
+            self._round = event["round"]
+        if device in self._stray:
+            self._stray[device] += 1
+            return
+        if (now := self._clock()) - self._stray_since_s >= _STRAY_S:
+            self._stray_lines, self._stray_since_s = Counter(), now
+        self._stray_lines[device] += 1
+        if (lines := self._stray_lines[device]) <= _STRAY_LINES:
+            self._stray[device] = 1
+            text = "stray reply of device %d: %s%s"
+            last = "; suppressing further lines for up to a minute" * (lines == _STRAY_LINES)
+            logger.warning(text, device, event["reason"], last, extra=event)
+
+    def _log_stray_counts(self) -> None:
+        """Log the number of stray replies of each device that had several in a round."""
+        text = "%d stray replies of device %d in round %d"
+        for device, times in sorted(self._stray.items()):
+            if times > 1:
+                fields = dict(event="stray", round=self._round, device=device, times=times)
+                logger.warning(text, times, device, self._round, extra=fields)
+        self._stray.clear()
+
+    def _log_stranger(self, event: Event) -> None:
+        self._strangers += 1
+        if (now := self._clock()) - self._stranger_logged_s >= _STRANGERS_S:
+            times = f" ({self._strangers} since the last report)" * (self._strangers > 1)
+            fields = event | {"times": self._strangers}
+            logger.warning("rejected connection: %s%s", event["reason"], times, extra=fields)
+            self._strangers, self._stranger_logged_s = 0, now
+
+    def _log_expiring(self, expires: Mapping[str, float]) -> None:
+        """Warn once a day about certificates that expire soon, with one line per expiry date."""
+        now = self._date()
+        by_date: dict[str, dict[str, float]] = {}
+        for name, end in expires.items():
+            last = self._expiry_logged.get(name, -math.inf)
+            if end - now < EXPIRY_WARNING_S and now - last >= _EXPIRY_S:
+                self._expiry_logged[name] = now
+                by_date.setdefault(f"{datetime.fromtimestamp(end, UTC):%Y-%m-%d}", {})[name] = end
+        text = "certificates expire on %s: %s; renew them with comlad keys --sign or --renew"
+        for date, certificates in sorted(by_date.items()):
+            fields = {"event": "certificates", "expires": certificates}
+            logger.warning(text, date, _format_ids(list(certificates)), extra=fields)
+
+
+def log_table(status: RunStatus) -> None:
+    """Log the device table, regardless of --log-level."""
+    parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
+    parts += describe_metrics(status.metrics)
+    if status.rounds_per_second is not None:
+        parts.append(f"{status.rounds_per_second:.1f} rounds/s")
+    parts.append(f"{status.connected} of {len(status.devices)} connected")
+    columns: Final = ("state", "replies", "staleness", "mean_staleness", "layers", "reported")
+    table = "\n".join(device_table(status, columns))
+    table_logger = logger.getChild("table")
+    table_logger.setLevel(logging.INFO)
+    table_logger.info("%s:\n%s", ", ".join(parts), table, extra={"event": "table"})

@@ -18,9 +18,6 @@ class ServerHook:
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         """Raise MessageError to refuse a Ready; `is_match` if its fingerprint is the server's."""
 
-    def opening(self) -> None:
-        """Called before a round is planned."""
-
     def sending_round(self, devices: Iterable[int]) -> None:
         """Called before a round is sent to these devices."""
 

@@ -3,15 +3,9 @@
 Times are in seconds, from any monotonic clock.
 """
 
-import asyncio
 import math
-from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import NamedTuple
-from weakref import WeakValueDictionary
+from collections.abc import Collection, Hashable, Iterable
 
-from comlad.config import PeerIdentity
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
 
@@ -19,8 +13,6 @@ from comlad.errors import MessageError, Status
 _MAX_UNREAD_ROUNDS = 1000
 # The maximum time for which a straggler is excused, in deadlines.
 _MAX_EXCUSED_DEADLINES = 64
-# Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
-_MAX_CALLS = 4
 
 
 class JoinRateLimit:
@@ -30,20 +22,12 @@ class JoinRateLimit:
         self._max_joins, self._period_s = max_joins, period_s
         self._periods: dict[int, tuple[float, int]] = {}  # by device: start time, number of joins
 
-    def is_exceeded(self, devices: Iterable[int], now: float) -> bool:
+    def is_exceeded(self, devices: Collection[int], now: float) -> bool:
         """Count a join of these devices; return True if any of them has joined too often."""
-        most = 0
         for device in devices:
-            begin, joins = self._periods.get(device, (now, 0))
-            if now - begin >= self._period_s:
-                begin, joins = now, 0
-            self._periods[device], most = (begin, joins + 1), max(most, joins + 1)
-        return most > self._max_joins
-
-
-class _Suspension(NamedTuple):
-    seconds: float
-    end: float
+            begin, joins = self._periods.get(device, (-math.inf, 0))
+            self._periods[device] = (begin, joins + 1) if now - begin < self._period_s else (now, 1)
+        return any(self._periods[device][1] > self._max_joins for device in devices)
 
 
 class ExponentialBackoff:
@@ -54,32 +38,28 @@ class ExponentialBackoff:
 
     def __init__(self, first_s: float, longest_s: float) -> None:
         self._first_s, self._longest_s = first_s, longest_s
-        self._last: dict[Hashable, _Suspension] = {}
+        self._last: dict[Hashable, tuple[float, float]] = {}  # the end and the duration
         self._pruned_at = -math.inf
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
         """Suspend the keys that are not already suspended."""
         forgotten = now - self._longest_s
         if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
-            self._last = {key: last for key, last in self._last.items() if last.end > forgotten}
+            self._last = {key: last for key, last in self._last.items() if last[0] > forgotten}
             self._pruned_at = now
         for key in keys:
-            last = self._last.get(key)
-            if last is not None and last.end > now:
-                continue
-            seconds = self._first_s
-            if last is not None and last.end > forgotten:
-                seconds = min(2 * last.seconds, self._longest_s)
-            self._last[key] = _Suspension(seconds, now + seconds)
+            end, seconds = self._last.get(key, (-math.inf, 0.0))
+            if end <= now:
+                seconds = min(2 * seconds, self._longest_s) if end > forgotten else self._first_s
+                self._last[key] = now + seconds, seconds
 
     def remaining(self, keys: Iterable[Hashable], now: float) -> float:
         """Seconds until the last suspension of these keys ends."""
-        ends = (self._last[key].end for key in keys if key in self._last)
-        return max(max(ends, default=now) - now, 0.0)
+        return max([now, *(self._last[key][0] for key in keys if key in self._last)]) - now
 
     def suspended(self, now: float) -> dict[Hashable, float]:
         """All keys that are suspended, with the seconds that remain."""
-        return {key: last.end - now for key, last in self._last.items() if last.end > now}
+        return {key: end - now for key, (end, _) in self._last.items() if end > now}
 
 
 class StragglerPolicy:
@@ -106,27 +86,13 @@ class StragglerPolicy:
 
     def awaited(self, connected: set[int], now: float) -> set[int]:
         """The connected devices that a round opening now should wait for."""
-        seconds = self._backoff.suspended(now)
-        if not seconds:
+        if not (seconds := self._backoff.suspended(now)):
             return connected
         late = sorted(connected & seconds.keys(), key=lambda device: (-seconds[device], device))
-        return connected.difference(late[: self._dispensable(len(connected))])
-
-    def is_outage(self, disconnected: int) -> bool:
-        """Return True if a round should wait for the devices that disconnected during it.
-
-        It waits if more than max(f, 1) disconnected and no quorum is set. The remaining devices
-        would otherwise train alone, with a lower f.
-        """
-        devices = self._devices
-        return devices.quorum is None and disconnected > max(devices.tolerated_per_round, 1)
-
-    def _dispensable(self, connected: int) -> int:
-        """The number of connected devices that a round can spare."""
-        participants, most = self._devices.participants, self._devices.tolerated_per_round
+        participants, spare = self._devices.participants, self._devices.tolerated_per_round
         if self._devices.quorum is not None:
-            most = min(most, participants - self._devices.quorum)
-        return max(most - (participants - connected), 0)
+            spare = min(spare, participants - self._devices.quorum)
+        return connected.difference(late[: max(spare - (participants - len(connected)), 0)])
 
 
 class RejectionBudget:
@@ -139,12 +105,10 @@ class RejectionBudget:
     def __init__(self, devices: int) -> None:
         self.due_replies = 0  # replies still expected for the rounds that were sent
         self._devices = devices
-        self._most_due = _MAX_UNREAD_ROUNDS * devices
         self._left = 4 * devices + 4
 
     def round_sent(self) -> None:
-        """Allow a rejection for each device."""
-        self.due_replies = min(self.due_replies + self._devices, self._most_due)
+        self.due_replies = min(self.due_replies + self._devices, _MAX_UNREAD_ROUNDS * self._devices)
 
     def message_received(self, rejections: int) -> None:
         """Charge a message's rejections; raises MessageError if the budget is exhausted."""
@@ -157,42 +121,6 @@ class RejectionBudget:
         if self._left < 0:
             reason = "too many stray messages"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
-
-
-class CallLimit:
-    """Limits the concurrent calls per certificate; without TLS there is no limit."""
-
-    def __init__(self) -> None:
-        self._open: Counter[PeerIdentity] = Counter()
-
-    @contextmanager
-    def count(self, identity: PeerIdentity | None) -> Iterator[None]:
-        """Count a call while the block runs; raises MessageError if too many are open."""
-        if identity is None:
-            yield
-            return
-        most = _MAX_CALLS * identity.count
-        if self._open[identity] >= most:
-            reason = f"the certificate of {identity} is limited to {most} concurrent calls"
-            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
-        self._open[identity] += 1
-        try:
-            yield
-        finally:
-            self._open[identity] -= 1
-            if not self._open[identity]:
-                del self._open[identity]
-
-
-class PerPeerLock:
-    """A lock for each connection, for steps that only one of its calls may take at a time."""
-
-    def __init__(self) -> None:
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-
-    def of(self, peer: str) -> asyncio.Lock:
-        """The lock of a connection; it exists for as long as a call holds it or waits for it."""
-        return self._locks.setdefault(peer, asyncio.Lock())
 
 
 class ProgressTimer:

@@ -56,7 +56,6 @@ class ServerOptions:
 
     listen: str
     out: Path
-    as_json: bool = False
     count_link: bool = False
     checkpoint_every: int = 0
     resume: bool = False
@@ -70,7 +69,6 @@ class ServerOptions:
     keepalive_s: float = KEEPALIVE_S
     max_outage_s: float = MAX_OUTAGE_S
     stay_s: float | None = 0.0  # None with --hold
-    json_log: bool = False  # suppresses text on stdout, which containers merge with the log
     overwrite: bool = False
     congestion: str = AUTO
 
@@ -108,3 +106,8 @@ def option_parser() -> ArgumentParser:
     add_congestion_option(parser)
     add_log_options(parser)
     return parser
+
+
+def cannot_listen(option: str, address: str) -> ConfigError:
+    message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
+    return ConfigError(message, key=option, code="unavailable")

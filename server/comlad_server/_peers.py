@@ -1,4 +1,4 @@
-"""Check peer certificates for revocation and expiry during a run.
+"""Admit calls by their certificates, which may be revoked or expire during a run.
 
 gRPC does not support revocation lists, so every call is checked here, and open calls end when their
 certificate is revoked. Expiry does not end a call; TLS refuses the next connection instead.
@@ -11,8 +11,9 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
-from comlad.config import SERVER, PeerIdentity, read_keys
+from comlad.config import SERVER, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.runs import Finding
 from comlad_server._events import Observer
@@ -39,13 +40,14 @@ logger = logging.getLogger(__name__)
 
 # The interval for polling the files, and the maximum interval between reports of expiry dates.
 _POLL_S, _REPORT_S = 1.0, 3600.0
+# Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
+_MAX_CALLS = 4
+_Context = grpc.aio.ServicerContext[Any, Any]
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An open call and the peer's certificate."""
-
     identity: PeerIdentity | None  # None without TLS
     serial_number: int = 0
     expires: float = 0.0  # Unix time
@@ -59,7 +61,7 @@ class Peers:
         self._directory = None if keys is None else read_keys(keys, SERVER).directory
         self._revoked = RevocationList()
         self._caught: dict[int, str] = {}  # reasons by serial number
-        self._calls: set[Call] = set()
+        self._calls = defaultdict[PeerIdentity, set[Call]](set)  # the open ones
         self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
         # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
@@ -71,21 +73,24 @@ class Peers:
                 logger.info("refusing a revoked certificate: %s", reason)
 
     @contextmanager
-    def admitted(
-        self, context: grpc.aio.ServicerContext[Any, Any], identity: PeerIdentity | None
-    ) -> Iterator[Call]:
-        """Admit a call while the block runs, or raise MessageError for a revoked certificate.
+    def admitted(self, context: _Context, role: str) -> Iterator[Call]:
+        """Admit a call of a "device" or "watcher" while the block runs, or raise MessageError.
 
         A revocation during the block calls `Call.end`, which by default cancels the block.
         """
-        if identity is None:
+        if (identity := peer_identity(context, role)) is None:
             yield Call(None)
             return
         (pem,) = context.auth_context()["x509_pem_cert"]
         certificate = x509.load_pem_x509_certificate(pem)
         expires = certificate.not_valid_after_utc.timestamp()
         call = Call(identity, certificate.serial_number, expires)
-        self._check(call)
+        if refusal := self._refusal(call):
+            raise refusal
+        calls, most = self._calls[identity], _MAX_CALLS * identity.count
+        if role == "device" and len(calls) >= most:
+            reason = f"the certificate of {identity} is limited to {most} concurrent calls"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
         task, reasons = asyncio.current_task(), list[MessageError]()
         assert task is not None  # gRPC runs each call in one
 
@@ -94,7 +99,7 @@ class Peers:
             task.cancel()
 
         call.end = cancel
-        self._calls.add(call)
+        calls.add(call)
         self._should_report = True
         try:
             yield call
@@ -104,7 +109,7 @@ class Peers:
             task.uncancel()
             raise reasons[0] from None
         finally:
-            self._calls.discard(call)
+            calls.discard(call)
             self._should_report = True
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
@@ -121,18 +126,8 @@ class Peers:
         else:
             logger.warning("revoked the certificate of device %d; see %s", finding.device, file)
 
-    @asynccontextmanager
-    async def monitoring(self, observe: Observer) -> AsyncIterator[None]:
-        """While the block runs, end calls with revoked certificates, and report expiry dates."""
-        task = asyncio.create_task(self._monitor(observe))
-        try:
-            yield
-        finally:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
-
-    async def _monitor(self, observe: Observer) -> None:
+    async def monitor(self, observe: Observer) -> None:
+        """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
         seen: FileTimes = ()
         reported_s = -math.inf
         while (directory := self._directory) is not None:
@@ -169,35 +164,56 @@ class Peers:
         for device, call in self.joined.items():
             if (date := self._revoked.dates.get(call.serial_number)) is not None:
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
-        for call in list(self._calls):
-            try:
-                self._check(call)
-            except MessageError as error:
-                self._calls.discard(call)  # so that it is ended once
-                call.end(error)
+        for calls in self._calls.values():
+            for call in list(calls):
+                if refusal := self._refusal(call):
+                    calls.discard(call)  # so that it is ended once
+                    call.end(refusal)
 
-    def _check(self, call: Call) -> None:
+    def _refusal(self, call: Call) -> MessageError | None:
         for number, sentence in self._caught.items():  # a renewal must not lift the ban on a key
             if number >> SERIAL_RANDOM_BITS == call.serial_number >> SERIAL_RANDOM_BITS:
                 reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
-                raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+                return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
         if (date := self._revoked.dates.get(call.serial_number)) is not None:
             reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
-            raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+            return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+        return None
 
     def _expiry_dates(self, directory: Path) -> dict[str, float]:
         """The expiry times of the server, CA and peer certificates, by directory name."""
         dates = {}
         with suppress(ConfigError):  # the files are being replaced
             dates = expiry_dates(read_keys(directory))
-        for call in self._calls:
-            assert call.identity is not None
-            name = call.identity.directory
-            dates[name] = min(call.expires, dates.get(name, math.inf))
+        for identity, calls in self._calls.items():
+            if calls:
+                dates[identity.directory] = min(call.expires for call in calls)
         return dates
 
 
-async def abort(context: grpc.aio.ServicerContext[Any, Any], error: MessageError) -> None:
+def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
+    """The identity in the peer's certificate; None for a call without TLS."""
+    properties = context.auth_context()
+    # Fail closed: any other transport type requires a certificate.
+    if properties.get("transport_security_type") == [b"insecure"]:
+        return None
+    names = [name.decode("ascii", "replace") for name in properties.get("peer_uri", ())]
+    try:
+        (identity,) = [parse_identity(name) for name in names]
+    except (ConfigError, ValueError):
+        raise MessageError(
+            f"the certificate is issued to {', '.join(names)[:200] or 'no name'}, but needs "
+            "exactly one name such as urn:comlad:devices:0; create it with comlad keys",
+            Status.UNAUTHENTICATED,
+        ) from None
+    # Devices cannot watch: they must not see each other's addresses.
+    if (identity.role == "devices") != (role == "device"):
+        reason = f"this call requires a {role} certificate, but the certificate is for {identity}"
+        raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+    return identity
+
+
+async def abort(context: _Context, error: MessageError) -> None:
     """End a call with the status and reason of an error, unless the peer is gone."""
     with suppress(grpc.aio.InternalError):
         await context.abort(_CODES[error.status], str(error))

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from comlad.datasets import is_on_devices
@@ -35,13 +34,8 @@ def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
     return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
 
 
-class PrivacyBookkeeping(ServerHook):
-    """Admits only devices that add noise. `sent` counts the rounds of a protected run."""
-
-    def __init__(self, privacy: Privacy, rounds: int, results: Results) -> None:
-        self.privacy, self.rounds = privacy, rounds
-        recorded = results.rounds + results.repeated_rounds
-        self.sent = SentRounds(results.directory, recorded) if privacy.is_protected else None
+class RequireNoise(ServerHook):
+    """Admits only devices that add noise."""
 
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         if not claims.adds_noise:
@@ -49,44 +43,34 @@ class PrivacyBookkeeping(ServerHook):
             status = Status.FAILED_PRECONDITION
             raise MessageError(reason, status, key="adds_noise", code="missing")
 
-    def sending_round(self, devices: Iterable[int]) -> None:
-        if self.sent is not None:
-            self.sent.add(devices)
 
-    def stop(self) -> None:
-        if self.sent is not None:
-            self.sent.flush()
+class SentRounds(ServerHook):
+    """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts."""
 
-    def summary(self) -> dict[str, Any]:
-        return {"privacy": self.privacy.guarantee(self.rounds, self.sent.most if self.sent else 0)}
-
-
-class SentRounds:
-    """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts.
-
-    `recorded`, the number of rounds in rounds.jsonl, is the fallback if the file was lost.
-    """
-
-    def __init__(self, directory: Path, recorded: int) -> None:
-        self._path, self._by_device = directory / SENT_ROUNDS, Counter[int]()
+    def __init__(self, privacy: Privacy, rounds: int, results: Results) -> None:
+        self._privacy, self._rounds = privacy, rounds
+        self._path, self._by_device = results.directory / SENT_ROUNDS, Counter[int]()
+        recorded = results.rounds + results.repeated_rounds  # the fallback if the file was lost
         with suppress(FileNotFoundError, ValueError):
             recorded = max(recorded, int(self._path.read_bytes()))
         self.most = self._before = recorded
         self._path.touch()
         self._write(recorded)
 
-    def add(self, devices: Iterable[int]) -> None:
-        """Count a round before it is sent to these devices."""
+    def sending_round(self, devices: Iterable[int]) -> None:
         for device in devices:
             self._by_device[device] += 1
             self.most = max(self.most, self._before + self._by_device[device])
         if self.most > self._written:
             self._write(self.most + _AHEAD)
 
-    def flush(self) -> None:
+    def stop(self) -> None:
         """Write the exact count, without the rounds that were counted in advance."""
         with suppress(OSError):  # the bound merely stays higher
             self._write(self.most)
+
+    def summary(self) -> dict[str, Any]:
+        return {"privacy": self._privacy.guarantee(self._rounds, self.most)}
 
     def _write(self, count: int) -> None:
         with self._path.open("r+b", buffering=0) as file:  # in place, so that it is never empty

@@ -45,11 +45,32 @@ class Recorder:
             self.closed = closed
 
     async def record(self) -> None:
-        """Record the last closed round, unless that has been done."""
+        """Record the last closed round, if there is one; only one evaluation runs at a time."""
         await self.complete()
-        closed, self.closed = self.closed, None
-        if closed is not None:
-            await self._add(*closed)
+        if self.closed is None:
+            return
+        (closed, reply_seconds, close_seconds), self.closed = self.closed, None
+        is_evaluated = self._session.is_evaluated(closed)
+        if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
+            await self._finish_evaluation()
+        if not self._session.is_resumable:  # the run has diverged
+            return
+        started = time.perf_counter()
+        record = self._session.new_record(closed, reply_seconds + close_seconds)
+        seconds = time.perf_counter() - started
+        phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
+        claims = self._connections.claims
+        record, claims.mismatched = replace(record, phases=phases, unlike=claims.mismatched), {}
+        if self._evaluation is not None:
+            self._waiting.append(record)
+        elif not is_evaluated:
+            self._write([record])
+        elif self._evaluation_seconds > _LONG_EVALUATION_S:
+            in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
+            self._evaluation = asyncio.create_task(in_thread)
+            self._evaluation.add_done_callback(lambda _: self._connections.changed.set())
+        else:
+            self._write([self._evaluate(record, self._session.evaluation(closed))])
 
     async def record_all(self) -> None:
         """Write the records of all closed rounds, waiting for an evaluation if necessary."""
@@ -78,29 +99,6 @@ class Recorder:
         if self._saving is not None:
             await self._saving
 
-    async def _add(self, closed: ClosedRound, reply_seconds: float, close_seconds: float) -> None:
-        """Record a round unless the run has diverged; only one evaluation runs at a time."""
-        is_evaluated = self._session.is_evaluated(closed)
-        if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
-            await self._finish_evaluation()
-        if not self._session.is_resumable:
-            return
-        started = time.perf_counter()
-        record = self._session.new_record(closed, reply_seconds + close_seconds)
-        seconds = time.perf_counter() - started
-        phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
-        record = self._connections.claims.recorded_in(replace(record, phases=phases))
-        if self._evaluation is not None:
-            self._waiting.append(record)
-        elif not is_evaluated:
-            self._write([record])
-        elif self._evaluation_seconds > _LONG_EVALUATION_S:
-            in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
-            self._evaluation = asyncio.create_task(in_thread)
-            self._evaluation.add_done_callback(lambda _: self._connections.notify())
-        else:
-            self._write([self._evaluate(record, self._session.evaluation(closed))])
-
     async def _finish_evaluation(self) -> None:
         if self._evaluation is not None:
             if not self._evaluation.done():
@@ -119,6 +117,7 @@ class Recorder:
     def _write(self, records: list[RoundRecord]) -> None:
         for complete in records:
             record = self._session.add(complete)
+            self._connections.traffic.unrecorded.pop(record.round)
             self._results.add_round(record)
             self._connections.observe({"event": "round", "record": record})
             if not self._session.is_resumable:

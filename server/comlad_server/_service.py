@@ -1,10 +1,11 @@
 """The gRPC service for devices: forwards their messages, and turns errors into status codes."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 import grpc
 import grpc.aio
@@ -33,17 +34,15 @@ from comlad.wire import (
 from comlad_server._connections import Connections
 from comlad_server._device_claims import Fingerprints
 from comlad_server._downloads import Downloads
-from comlad_server._limits import CallLimit, PerPeerLock
 from comlad_server._peers import Call, Peers, abort
 from comlad_server._stream import Stream
-from comlad_server._tls import peer_identity
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
 _JOIN_S = 20.0
 # The number of dataset digests that are cached, and the size up to which the data is cached too.
 _MAX_DIGESTS, _MAX_CACHED_BYTES = 2**12, 2**12
-_END: object = grpc.aio.EOF
+_WHILE_CONNECTED = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
 class TrainingService:
@@ -59,13 +58,10 @@ class TrainingService:
         # Cached: if every join hashed the data, one process could slow down the server.
         self._describe = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
         self._welcome = shared_welcome(prepared)
-        self._calls = CallLimit()
         self._fingerprints = Fingerprints(prepared)
         # A join allocates memory for an untrusted peer, so each peer gets one at a time.
-        self._join_lock = PerPeerLock()
-        self._downloads = Downloads(
-            prepared.experiment.devices.min_bytes_per_s, connections.observe
-        )
+        self._join_locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._downloads = Downloads(connections.roster.devices.min_bytes_per_s, connections.observe)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Train requests stay encoded until their size is checked."""
@@ -88,14 +84,13 @@ class TrainingService:
         """Send the feature scales to the connected devices; later ones get them in Welcome."""
         self._prepared, self._welcome = prepared, shared_welcome(prepared)
         message = encode_scaled_problem(prepared.experiment.problem)
-        for stream in self._connections.streams:
+        for stream in self._connections.streams.values():
             stream.send(message)
 
     async def train(self, _: AsyncIterator[bytes], context: _Context) -> None:
-        """Serve the stream of one device process from Join to its end."""
         peer = context.peer()
         try:
-            with self._admitted(context) as call:
+            with self._peers.admitted(context, "device") as call:
                 await self._serve(context, call)
         except MessageError as error:
             self._connections.reject_stranger(f"{peer}: {error}")
@@ -104,7 +99,7 @@ class TrainingService:
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
         """Send the dataset of a stream in chunks, from the requested offset."""
         try:
-            with self._admitted(context) as call, suppress(grpc.aio.BaseError):  # the peer is gone
+            with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = self._connections.of_token(request.token, call.identity)
                 subsets, offset = self._prepared.subsets_for(stream.devices), request.offset
                 final = self._connections.final.dataset(stream, request.sha256)
@@ -132,7 +127,7 @@ class TrainingService:
         """Send the server's part of a device's estimator state in chunks."""
         connections, device = self._connections, request.device_id
         try:
-            with self._admitted(context) as call, suppress(grpc.aio.BaseError):  # the peer is gone
+            with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = connections.of_token(request.token, call.identity)
                 state = connections.recover_state(stream, device, request.plan_id)
                 connections.traffic.charge(stream, device, Direction.UP, request.ByteSize())
@@ -152,19 +147,12 @@ class TrainingService:
         self._connections.traffic.retransmitted(context.peer(), request)
         return b""
 
-    @contextmanager
-    def _admitted(self, context: _Context) -> Iterator[Call]:
-        """Admit a call of a device while the block runs."""
-        identity = peer_identity(context, "device")
-        with self._peers.admitted(context, identity) as call, self._calls.count(identity):
-            yield call
-
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)
         stream = Stream(devices, context.write, context.peer(), join.process_key)
         stream.wants_model, late = join.wants_model, self._connections.late
         if late.finished is not None and not self._connections.final.is_due(stream):
-            with suppress(grpc.aio.BaseError):  # the peer is gone
+            with _WHILE_CONNECTED:
                 await context.write(late.finished)
                 late.told(devices)
             return
@@ -201,9 +189,9 @@ class TrainingService:
     async def _read_join(
         self, context: _Context, identity: PeerIdentity | None
     ) -> tuple[tuple[int, ...], pb.Join]:
-        """Read Join, and return it with the ids of its devices."""
+        lock = self._join_locks.setdefault(context.peer(), asyncio.Lock())
         try:
-            async with asyncio.timeout(_JOIN_S), self._join_lock.of(context.peer()):
+            async with asyncio.timeout(_JOIN_S), lock:
                 data = await context.read()
         except TimeoutError as error:  # the link may be down, so the device should try again
             reason = f"no Join arrived within {_JOIN_S:.0f} s"
@@ -234,7 +222,7 @@ class TrainingService:
                 return
             claims = self._parse_ready(data, len(stream.devices))
             await self._admit(stream, claims)
-            while (data := await context.read()) is not _END:
+            while isinstance(data := await context.read(), bytes):
                 stream.message_bytes += len(data)
                 if is_report(data):
                     connections.receive_report(stream, data)

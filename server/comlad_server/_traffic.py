@@ -11,7 +11,7 @@ import socket
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import unquote
@@ -21,7 +21,6 @@ from comlad.process.congestion import CongestionControl
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
 from comlad.process.tcp import ConnectionIndex, TcpCounter, normalize_address
 from comlad.runs import ByteCount, Direction, MessagePart, Totals, Traffic
-from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
@@ -70,29 +69,16 @@ class TrafficCounter:
     def __init__(self, setup: ByteCount, observe: Observer) -> None:
         self.links: LinkCounter | None = None  # set by --count-link
         self.congestion = CongestionControl()
-        self.recorded_rounds: Callable[[], float] = lambda: float("inf")
-        self._setup = self._current = setup
-        self._observe = observe
+        self.current = setup  # the byte count of the open round, if there is one
+        self.unrecorded: dict[int, ByteCount] = {}  # by round; the recorder removes its rounds
+        self._setup, self._observe = setup, observe
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
         self._ended: set[str] = set()  # the peers whose connections have outlived their streams
-        self._unrecorded: dict[int, ByteCount] = {}  # by round
         self._credit = Counter[int]()  # the retransmitted bytes that each device may still claim
         self._latest: dict[int, _Meter] = {}  # by the first device of the stream
         self._sweep: asyncio.TimerHandle | None = None
         self._is_closed = False
-
-    def current(self) -> ByteCount:
-        """The byte count of the round that has not closed, or of the setup."""
-        return self._current
-
-    def opened(self, opened: OpenRound) -> None:
-        recorded = self.recorded_rounds()
-        self._unrecorded = {t: count for t, count in self._unrecorded.items() if t >= recorded}
-        self._unrecorded[opened.plan.round] = self._current = opened.byte_count
-
-    def closed(self) -> None:
-        self._current = self._setup
 
     @contextmanager
     def counting(self, stream: Stream) -> Iterator[None]:
@@ -141,7 +127,7 @@ class TrafficCounter:
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
         """Count a message of a different call than the stream's; call this before sending it."""
-        counter = stream.meter if stream.meter and direction is Direction.DOWN else self._current
+        counter = stream.meter if stream.meter and direction is Direction.DOWN else self.current
         part = MessagePart(stream.devices.index(device), payload, size)
         counter.add_message(direction, [stream.devices], size, 0, [part])
 
@@ -173,14 +159,12 @@ class TrafficCounter:
 
     def close(self, ready: Collection[Stream], unfinished: Totals) -> None:
         """Count all remaining traffic, and add the rounds without a record to `unfinished`."""
-        recorded = self.recorded_rounds()
-        counts = [count for t, count in self._unrecorded.items() if t >= recorded]
-        self.count(ready, ready, self._current)
+        self.count(ready, ready, self.current)
         for meter in self._meters.values():
             self._take(meter)
             meter.tcp.close()
         self.count([x.stream for x in self._meters.values() if x.stream.interface], (), self._setup)
-        for count in counts:
+        for count in self.unrecorded.values():
             unfinished.add_bytes(table := count.to_json())
             self._observe({"event": "unfinished", "traffic": table})
         self._meters, self._ended, self._is_closed = {}, set(), True
@@ -190,7 +174,7 @@ class TrafficCounter:
         return meter if meter is not None and meter.stream is stream else None
 
     def _take(self, meter: _Meter, byte_count: ByteCount | None = None, lost: int = 0) -> None:
-        byte_count = byte_count or (self._current if meter.is_ready else self._setup)
+        byte_count = byte_count or (self.current if meter.is_ready else self._setup)
         # A peer that is not ready could otherwise add an entry for each combination of ids.
         devices = meter.stream.devices if meter.is_ready else meter.stream.devices[:1]
         byte_count.add_tcp(devices, counts := meter.take(byte_count))
@@ -229,32 +213,24 @@ class LinkCounter:
 
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        stream.interface = name = _find_interface(*stream.tcp.addresses) if stream.tcp else None
-        if name is None:
-            return
-        # Keep devices whose stream has ended: their packets may still be in flight.
-        devices = self._devices.setdefault(name, stream.devices)
-        if set(stream.devices) - set(devices):
-            self._devices[name] = tuple(sorted({*devices, *stream.devices}))
+        if stream.tcp and (name := _find_interface(*stream.tcp.addresses)):
+            # Keep devices whose stream has ended: their packets may still be in flight.
+            stream.interface, devices = name, self._devices.setdefault(name, stream.devices)
+            if set(stream.devices) - set(devices):
+                self._devices[name] = tuple(sorted({*devices, *stream.devices}))
 
     def count(
-        self, streams: Iterable[Stream], others: Collection[Stream]
+        self, streams: Collection[Stream], others: Collection[Stream]
     ) -> Iterator[tuple[tuple[int, ...], Traffic | None]]:
         """Yield the devices behind each interface and its new traffic (None if unknown).
 
         An interface that also carries one of the `others` is left for a later call, so that its
         count stays comparable with the TCP counts of `streams`.
         """
-        names: set[str] = set()
-        for stream in streams:
-            if stream.interface is None:
-                yield stream.devices, None
-            else:
-                names.add(stream.interface)
-        names.difference_update(stream.interface or "" for stream in others)
-        if not names:
-            return
-        now = _read_counters()
+        yield from ((stream.devices, None) for stream in streams if stream.interface is None)
+        names = {stream.interface for stream in streams if stream.interface}
+        names -= {stream.interface for stream in others}
+        now = _read_counters() if names else {}
         for name in sorted(names):
             before, after = self._before.get(name, _NO_TRAFFIC), now.get(name, _NO_TRAFFIC)
             self._before[name] = after
@@ -277,12 +253,11 @@ def _find_interface(address: str, peer: str) -> str | None:
     """The interface with this address; None if it is ambiguous or the peer is local."""
     import psutil
 
-    owners: dict[str, set[str]] = {}
-    for name, entries in psutil.net_if_addrs().items():
-        for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6):
-                # A labelled address is listed as eth0:label.
-                interface = name.partition(":")[0]
-                owners.setdefault(normalize_address(entry.address), set()).add(interface)
-    names = owners.get(address, set())
-    return next(iter(names)) if len(names) == 1 and peer not in owners else None
+    owners = [
+        (normalize_address(entry.address), name.partition(":")[0])  # eth0:label is eth0
+        for name, entries in psutil.net_if_addrs().items()
+        for entry in entries
+        if entry.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+    names = {name for own, name in owners if own == address}
+    return names.pop() if len(names) == 1 and peer not in dict(owners) else None

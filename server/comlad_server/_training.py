@@ -5,7 +5,6 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 """
 
 import asyncio
-import math
 import time
 from typing import Any
 
@@ -19,10 +18,10 @@ from comlad_server._connections import Connections
 from comlad_server._deadline import ReplyWait, wait_for_devices, wait_until_startable
 from comlad_server._events import Observer
 from comlad_server._peers import Peers
-from comlad_server._privacy import PrivacyBookkeeping
+from comlad_server._privacy import RequireNoise, SentRounds
 from comlad_server._recorder import Recorder
 from comlad_server._service import TrainingService
-from comlad_server.checkpoints import Checkpoints, ServerTotals
+from comlad_server.checkpoints import Checkpoints
 from comlad_server.result_files import Results, versions, write_experiment_file
 
 # The default of [devices] final_wait_s.
@@ -30,11 +29,7 @@ _FINAL_WAIT_S = 600.0
 
 
 class TrainingRun:
-    """Runs an experiment; raises ConfigError if the checkpoint that it resumes does not fit.
-
-    Args:
-        transport: A description of the connections' security, for the summary.
-    """
+    """Runs an experiment; raises ConfigError if the checkpoint that it resumes does not fit."""
 
     def __init__(
         self,
@@ -43,53 +38,41 @@ class TrainingRun:
         checkpoints: Checkpoints,
         observe: Observer,
         peers: Peers,
-        *,
-        transport: str,
     ) -> None:
         self._prepared, self._results, self._checkpoints = prepared, results, checkpoints
-        self._observe, self._transport = observe, transport
         experiment, resumed = prepared.experiment, results.resumed
         self._session = session = Session(prepared, None if resumed is None else resumed.snapshot)
-        self._totals = ServerTotals(experiment.devices.count)
-        if resumed is not None:
-            self._totals.restore(resumed, results.repeated_rounds)
-        saved = {} if resumed is None else resumed.totals.get("traffic", {})
-        self._totals.restore_traffic(results.earlier_summary or saved, results.repeated_bytes)
-        self.connections = connections = Connections(session.roster, self._totals, observe)
-        connections.traffic.recorded_rounds = lambda: session.totals.rounds
+        self.connections = connections = Connections(session.roster, results.totals, observe)
         for hook in session.hooks:  # the server's counterpart of each feature that needs I/O
             if isinstance(hook, Auditor):
                 connections.hooks.append(Audits(hook, connections, results.directory, peers))
             elif isinstance(hook, Rollback):
                 connections.hooks.append(Rollbacks(hook, connections))
         if (privacy := experiment.privacy) is not None:
-            connections.hooks.append(PrivacyBookkeeping(privacy, experiment.rounds, results))
+            connections.hooks.append(RequireNoise())
+            if privacy.is_protected:
+                connections.hooks.append(SentRounds(privacy, experiment.rounds, results))
         for device in session.roster.last_excluded:  # a device that is not banned was revoked
             session.roster.revoke(device, "its certificate was revoked")
         self.service = TrainingService(prepared, connections, peers)
         self._recorder = Recorder(session, results, checkpoints, connections)
 
-    async def run(self, max_connections: float = math.inf) -> dict[str, Any]:
-        """Run all rounds, and return the summary. The summary is written even if the run fails.
-
-        Raises:
-            RoundError: The run ended before its last round.
-        """
+    async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
+        """Run all rounds, and return the summary; it is written even if RoundError is raised."""
         session, connections = self._session, self.connections
         if (resumed := self._results.resumed) is not None:
-            round, file = resumed.snapshot.round, str(resumed.path)
-            again = self._results.repeated_rounds
-            self._observe({"event": "resumed", "round": round, "file": file, "again": again})
-        if earlier := self._totals.unfinished.bytes_to_json():
-            self._observe({"event": "unfinished", "traffic": earlier})
+            round, again = resumed.snapshot.round, self._results.repeated_rounds
+            connections.emit("resumed", round=round, file=str(resumed.path), again=again)
+        if earlier := connections.totals.unfinished.bytes_to_json():
+            connections.emit("unfinished", traffic=earlier)
         try:
             if not session.is_over:
                 await wait_for_devices(connections, max_connections)
                 if open_columns(self._prepared.experiment.problem):
                     self._set_scales()
-                self._observe({"event": "started", "round": session.state.round})
+                connections.emit("started", round=session.state.round)
                 connections.count_traffic()
-                self._totals.start_clock()
+                connections.totals.start_clock()
                 await self._run_rounds()
                 connections.close()
                 await self._recorder.record_all()  # here, so that an error still gets a summary
@@ -100,7 +83,7 @@ class TrainingRun:
             connections.interrupt()
             raise
         finally:
-            summary = await self._write_results()
+            summary = await self._write_results(transport)
         logged = connections.traffic.congestion.warnings
         connections.warn(each for each in summary.get("warnings", ()) if each not in logged)
         if session.failure is None or not session.is_resumable:
@@ -108,17 +91,12 @@ class TrainingRun:
         else:
             connections.interrupt()
         if session.failure is not None:
-            reason, resumable = str(session.failure), session.is_resumable
-            self._observe({"event": "stopped", "reason": reason, "resumable": resumable})
+            connections.emit("stopped", reason=str(session.failure), resumable=session.is_resumable)
             raise session.failure
         return summary
 
     async def _run_rounds(self) -> None:
-        """Run all rounds.
-
-        Devices are idle between the last reply and the next broadcast, so all work that the
-        broadcast does not depend on happens after it.
-        """
+        """Devices idle between the last reply and the next broadcast, so other work comes later."""
         session, connections, recorder = self._session, self.connections, self._recorder
         claims, aggregation = connections.claims, self._prepared.experiment.aggregator
         while not session.is_over:
@@ -128,8 +106,6 @@ class TrainingRun:
                 if session.is_over:
                     return
                 await wait_until_startable(connections, recorder)
-            for hook in connections.hooks:
-                hook.opening()
             connections.warn(claims.new_weight_warnings(session.roster, aggregation))
             started = time.perf_counter()
             opened = session.open_round(connections.dispatcher.available(connections.ready_devices))
@@ -148,9 +124,9 @@ class TrainingRun:
             connections.count_traffic()
             opened.cohort.samples = dict(claims.samples)
             opened.cohort.held_out = dict(claims.held_out)
-            opened.reports = claims.take_reports()
+            opened.reports, claims.reports = claims.reports, {}
             closed = session.close_round(opened)
-            connections.traffic.closed()
+            connections.traffic.current = connections.totals.setup
             for hook in connections.hooks:
                 hook.closed(closed)
             connections.slow.closed(closed)
@@ -181,9 +157,9 @@ class TrainingRun:
         self._checkpoints.set_scales(self._prepared)
         self.service.announce_scales(self._prepared)
 
-    async def _write_results(self) -> dict[str, Any]:
+    async def _write_results(self, transport: str) -> dict[str, Any]:
         """Record the closed rounds, write the last checkpoint, and return the summary."""
-        session, connections, totals = self._session, self.connections, self._totals
+        session, connections, totals = self._session, self.connections, self._results.totals
         ended = time.monotonic()
         for hook in connections.hooks:
             hook.stop()
@@ -205,7 +181,7 @@ class TrainingRun:
             connections.traffic.close(connections.ready, totals.unfinished)
         unfinished = totals.unfinished.bytes_to_json()
         summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
-        summary |= {"transport": self._transport} | totals.summary() | connections.final.summary()
+        summary |= {"transport": transport} | totals.summary() | connections.final.summary()
         for hook in connections.hooks:
             summary |= hook.summary()
         slow = connections.slow.warnings(session.totals)
@@ -221,7 +197,7 @@ class TrainingRun:
         final.publish(self._prepared, session.state.round, model, buffers)
         if not final.pending:
             return False
-        self._observe({"event": "delivering", "devices": sorted(final.pending)})
+        connections.emit("delivering", devices=sorted(final.pending))
         await connections.deliver_final_model(session.roster.devices.final_wait_s or _FINAL_WAIT_S)
         session.add_final_reports(final.reports, final.pending.union(connections.absent_devices))
         return True

@@ -1,14 +1,22 @@
-"""gRPC options that limit the memory, file descriptors and time that a peer can consume.
+"""The server's transport: mutual TLS, and limits on the resources that a peer can consume.
 
-They were tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown options.
+The limits were tested with gRPC 1.80 to 1.85 against tests/hostile.py. It ignores unknown names.
 """
 
 import logging
+import os
+from pathlib import Path
 
+import grpc
+import grpc.aio
+
+from comlad.config import SERVER, Keys, is_loopback, read_keys
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.process.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.wire import transport_bound
+from comlad_server._options import ServerOptions, cannot_listen
+from comlad_server.certificates import check_dates, check_keys, file_times
 
 logger = logging.getLogger(__name__)
 
@@ -19,6 +27,82 @@ _CALLS_PER_CONNECTION = 4
 _MORE_CONNECTIONS = 128
 # Each connection uses its socket and a duplicate descriptor for counting bytes.
 _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
+_KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
+
+
+def listen(
+    prepared: Prepared, options: ServerOptions, max_connections: int
+) -> tuple[grpc.aio.Server, str]:
+    """Create a server that is bound to --listen, and return it with its actual address."""
+    limits = transport_options(prepared, max_connections, options.keepalive_s, options.max_outage_s)
+    server, address = grpc.aio.server(options=limits), options.listen
+    try:
+        if options.keys is None:
+            port = server.add_insecure_port(address)
+        else:
+            port = server.add_secure_port(address, server_credentials(options.keys))
+    except RuntimeError as error:
+        raise cannot_listen("--listen", address) from error
+    return server, f"{address.rpartition(':')[0]}:{port}"
+
+
+def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
+    """Return the transport name for summary.json, refusing unintended plaintext connections."""
+    if keys is not None:
+        if insecure:
+            message = "--insecure cannot be combined with --keys"
+            raise ConfigError(message, key="--insecure", code="conflict")
+        return "mtls"
+    if is_loopback(listen):
+        return "plaintext on loopback"
+    if not insecure:
+        problem = f"other hosts can reach {listen}; pass --keys DIR to enable TLS"
+        message = f"{problem}, or --insecure if every host on the network is trusted"
+        raise ConfigError(message, key="--keys", code="missing")
+    text = "--insecure: traffic is unencrypted, and anyone who reaches %s can impersonate a device"
+    logger.warning(text, listen)
+    return "insecure"
+
+
+def server_credentials(directory: Path) -> grpc.ServerCredentials:
+    """Load the credentials from a directory; they are reloaded when the files change."""
+    keys = read_keys(directory, SERVER)
+    configuration, path = _checked_configuration(keys), keys.directory / "key.pem"
+    if (mode := path.stat().st_mode & 0o777) & 0o004 and os.name == "posix":
+        text = "every user of this host can read %s (mode %o); run chmod 600 on it"
+        logger.warning(text, path, mode)
+    return grpc.dynamic_ssl_server_credentials(
+        configuration,
+        CertificateReloader(keys).fetch,  # type: ignore[arg-type]  # None means nothing new
+        require_client_authentication=True,
+    )
+
+
+class CertificateReloader:
+    """Picks up renewed certificates; gRPC calls `fetch` in a thread at every handshake."""
+
+    def __init__(self, keys: Keys) -> None:
+        self._directory = keys.directory
+        self._seen = file_times(self._directory, *_KEY_FILES)
+
+    def fetch(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return the new configuration, or None to keep the current one."""
+        if (times := file_times(self._directory, *_KEY_FILES)) == self._seen:
+            return None
+        self._seen = times
+        try:
+            configuration = _checked_configuration(read_keys(self._directory))
+        except ConfigError as error:  # the files may be only partly replaced
+            logger.warning("keeping the old certificate, because the new one is invalid: %s", error)
+            return None
+        logger.info("using the renewed certificate in %s", self._directory)
+        return configuration
+
+
+def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
+    check_keys(keys, SERVER)
+    check_dates(keys)
+    return grpc.ssl_server_certificate_configuration([(keys.key, keys.certificate)], keys.ca)
 
 
 def transport_options(
@@ -54,11 +138,6 @@ def transport_options(
         ("grpc.http2.min_ping_interval_without_data_ms", round(1000 * MIN_KEEPALIVE_S / 2)),
         ("grpc.http2.max_ping_strikes", 2),
     ]
-
-
-def cannot_listen(option: str, address: str) -> ConfigError:
-    message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
-    return ConfigError(message, key=option, code="unavailable")
 
 
 def connection_limit(prepared: Prepared) -> int:

@@ -67,7 +67,6 @@ class ServerTotals:
 
     @property
     def seconds(self) -> float:
-        """The training time so far."""
         since = 0.0 if self._started is None else time.perf_counter() - self._started
         return self._seconds_before + since
 
@@ -79,19 +78,17 @@ class ServerTotals:
             "resumed": list(self._resumed),
         }
 
-    def restore(self, checkpoint: Checkpoint, repeated_rounds: int) -> None:
-        """Continue from the totals of a checkpoint; an in-process run saves only `seconds`."""
-        table = checkpoint.totals
-        self._seconds_before = table["seconds"]
-        self.strangers = table.get("strangers", 0)
-        restart = {"round": checkpoint.snapshot.round, "again": repeated_rounds}
-        self._resumed = [*table.get("resumed", ()), restart]
-
-    def restore_traffic(self, earlier: Mapping[str, Any], repeated: Totals) -> None:
-        """Continue from the traffic in an earlier summary or checkpoint, and of repeated rounds."""
-        self._earlier_setup, self.unfinished = earlier.get("setup", {}), repeated
-        if "unfinished" in earlier:
-            self.unfinished.add_bytes(earlier["unfinished"])
+    def restore(self, resumed: Checkpoint | None, again: int, summary: Mapping[str, Any]) -> None:
+        """Continue after a restart that repeats `again` rounds; a summary has newer traffic."""
+        table = {} if resumed is None else resumed.totals
+        self._seconds_before, self.strangers = table.get("seconds", 0.0), table.get("strangers", 0)
+        if resumed is not None:
+            restart = {"round": resumed.snapshot.round, "again": again}
+            self._resumed = [*table.get("resumed", ()), restart]
+        traffic = summary or table.get("traffic", {})
+        self._earlier_setup = traffic.get("setup", {})
+        if "unfinished" in traffic:
+            self.unfinished.add_bytes(traffic["unfinished"])
 
     def summary(self) -> dict[str, Any]:
         """The keys `resumed`, `setup` and `unfinished` of summary.json."""

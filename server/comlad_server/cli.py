@@ -47,6 +47,7 @@ def main(arguments: list[str] | None = None) -> None:
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
+    from comlad_server._events import event_printer
     from comlad_server._privacy import with_privacy_mode
     from comlad_server._server import run_program
     from comlad_server.certificates import wait_for_clock
@@ -62,8 +63,7 @@ def main(arguments: list[str] | None = None) -> None:
             experiment.name, resume=options.resume, overwrite=options.overwrite
         )
         options.stay_s = None if options.hold else options.stay
-        options.as_json, options.table_s = options.json, options.table
-        options.keepalive_s, options.json_log = options.keepalive, options.log_format == "json"
+        options.table_s, options.keepalive_s = options.table, options.keepalive
         server_options = ServerOptions(*(getattr(options, f.name) for f in fields(ServerOptions)))
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))
@@ -83,8 +83,9 @@ def main(arguments: list[str] | None = None) -> None:
             logger.log(logging.WARNING if line == SIMULATED else logging.INFO, "privacy: %s", line)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _set_memory(prepared, options.spool)
+        printer = event_printer(options.json, json_log=options.log_format == "json")
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(run_program(prepared, server_options))
+            runner.run(run_program(prepared, server_options, printer))
     except KeyboardInterrupt:  # during startup
         sys.exit(130)
     except (ConfigError, RoundError, OSError) as error:  # OSError: for instance a full disk

@@ -55,7 +55,7 @@ def finished_summary(directory: Path, prepared: Prepared) -> dict[str, Any] | No
     Raises:
         ConfigError: The run's checkpoint shows that the data or a plug-in has changed.
     """
-    if not (summary := _summary(directory)) or "stopped" in summary:
+    if not (summary := summary_in(directory)) or "stopped" in summary:
         return None
     earlier = read_toml(directory / "experiment.toml")
     prepared = with_earlier_scales(prepared, earlier["problem"])
@@ -120,14 +120,14 @@ def _contents(directory: Path) -> list[str]:
         names.append("checkpoints")
     if rounds.is_file() and not rounds.stat().st_size:
         has_model = "model.npy" in names or "checkpoints" in names
-        if not has_model or _summary(directory).get("rounds") == 0:
+        if not has_model or summary_in(directory).get("rounds") == 0:
             return []  # the run ended before its first round
     return names
 
 
 def _finished_rounds(directory: Path) -> int | None:
     """The number of rounds of the finished run in the directory; None if there is none."""
-    if summary := _summary(directory):
+    if summary := summary_in(directory):
         return None if "stopped" in summary else int(summary["rounds"])
     # The summary may have been lost. Without it, a model counts as finished unless the files show
     # that rounds remain.
@@ -140,7 +140,7 @@ def _finished_rounds(directory: Path) -> int | None:
     return None if 0 < recorded < planned else max(recorded, planned)
 
 
-def _summary(directory: Path) -> dict[str, Any]:
+def summary_in(directory: Path) -> dict[str, Any]:
     """The contents of summary.json; empty if it is missing or corrupt."""
     with suppress(ConfigError):
         return read_summary(directory) or {}

@@ -5,7 +5,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.metadata import version
 from itertools import count, islice
 from pathlib import Path
@@ -21,25 +21,33 @@ from comlad.experiment import Experiment, Prepared, write_experiment
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.process.portability import lock
-from comlad.runs import RoundRecord, Totals, read_summary
+from comlad.runs import RoundRecord
 from comlad.session import Session
 from comlad_server.audit_files import encode_record, last_link, remove_audits
 from comlad_server.checkpoint_files import remove_device_states, replacing, save_model
-from comlad_server.checkpoints import Checkpoint, older_checkpoint_hint, remove_newer_checkpoints
+from comlad_server.checkpoints import (
+    Checkpoint,
+    ServerTotals,
+    older_checkpoint_hint,
+    remove_newer_checkpoints,
+)
 from comlad_server.output_directory import (
     BEST,
     FINAL_FILES,
     SENT_ROUNDS,
     check_initial_model,
     check_no_results,
+    summary_in,
 )
 
 logger = logging.getLogger(__name__)
 _EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
 
 
-class Results(AbstractContextManager["Results"]):
+class Results(ExitStack[None]):
     """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
+
+    The directory is locked until the object is closed.
 
     Args:
         resumed: The checkpoint to continue from; later rounds are removed from rounds.jsonl.
@@ -60,6 +68,7 @@ class Results(AbstractContextManager["Results"]):
         *,
         overwrite: bool = False,
     ) -> None:
+        super().__init__()
         check_initial_model(directory, experiment)
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
@@ -67,8 +76,7 @@ class Results(AbstractContextManager["Results"]):
         self.directory, self.resumed = directory, resumed
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
-        self.repeated_bytes = Totals(experiment.devices.count)  # the traffic of those rounds
-        self.earlier_summary: Mapping[str, Any] | None = None  # of the run that is resumed
+        self.totals = ServerTotals(experiment.devices.count)
         with _writing_to(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
             path = directory / "rounds.jsonl"
@@ -95,7 +103,7 @@ class Results(AbstractContextManager["Results"]):
                 remove_newer_checkpoints(directory, self.rounds)
             kept = 0 if resumed is None else resumed.rounds_bytes
             if resumed is not None or (resume and is_same and not overwrite):
-                self._read_earlier_traffic(kept)
+                self._restore_totals(kept)
             self._rounds.truncate(kept)
             self._rounds.seek(0, os.SEEK_END)
             self._chain = last_link(directory)
@@ -104,14 +112,7 @@ class Results(AbstractContextManager["Results"]):
             _remove_export(directory / EXPORTED)
             _remove_export(directory / BEST)
             write_experiment_file(directory, experiment)
-            self._open_files = on_error.pop_all()
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Close rounds.jsonl, so that another run can use the directory."""
-        self._open_files.close()
+            self.push(on_error.pop_all())
 
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
@@ -130,7 +131,6 @@ class Results(AbstractContextManager["Results"]):
         return self._rounds.tell()
 
     def sync(self) -> None:
-        """Flush rounds.jsonl to disk."""
         os.fsync(self._rounds.fileno())
 
     def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
@@ -157,15 +157,14 @@ class Results(AbstractContextManager["Results"]):
                 with _name_in_error(path := self.directory / name), replacing(path) as file:
                     file.write(json.dumps(contents, indent=2).encode() + b"\n")
 
-    def _read_earlier_traffic(self, position: int) -> None:
+    def _restore_totals(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""
-        with suppress(ConfigError):
-            self.earlier_summary = read_summary(self.directory)
         with (self.directory / "rounds.jsonl").open("rb") as file:
             file.seek(position)
             for line in file:
                 with suppress(ValueError, LookupError, TypeError):  # a crash may have damaged it
-                    self.repeated_bytes.add_bytes(json.loads(line))
+                    self.totals.unfinished.add_bytes(json.loads(line))
+        self.totals.restore(self.resumed, self.repeated_rounds, summary_in(self.directory))
 
     def _check_rounds(self, resumed: Checkpoint, experiment: Experiment) -> None:
         """Check that rounds.jsonl starts with the checkpoint's rounds, and count the later ones."""

@@ -57,7 +57,6 @@ class SideProcess:
         self._thread.start()
 
     def wait(self) -> None:
-        """Wait until the process has exited."""
         if self._process is not None:
             self._process.wait()
 

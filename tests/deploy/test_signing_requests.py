@@ -250,9 +250,10 @@ def test_the_server_refuses_a_banned_key_with_a_renewed_certificate() -> None:
     enroll("site", "0")  # the CA does not know about the ban
 
     properties = {"x509_pem_cert": [Path("site/cert.pem").read_bytes()]}
+    properties["peer_uri"] = [WATCHER.uri.encode()]
     context = cast(Any, SimpleNamespace(auth_context=lambda: properties))
-    with pytest.raises(MessageError), Peers(Path("server")).admitted(context, WATCHER):
-        pass
+    with pytest.raises(MessageError, match="revoked"):
+        Peers(Path("server")).admitted(context, "watcher").__enter__()
 
 
 def test_a_new_server_receives_earlier_revocations() -> None:

@@ -33,7 +33,7 @@ from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.report import report
-from comlad_server._privacy import PrivacyBookkeeping, SentRounds
+from comlad_server._privacy import SentRounds
 from comlad_server.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
@@ -173,22 +173,25 @@ def test_counts_sent_rounds_over_restarts_without_a_checkpoint(tmp_path: Path) -
 
     for resumes in (False, True, True, False):
         with Results(tmp_path, experiment, None, resumes) as results:
-            hook = PrivacyBookkeeping(experiment.privacy, experiment.rounds, results)
+            hook = SentRounds(experiment.privacy, experiment.rounds, results)
             for ids in ([0], [1], [1]):  # device 1 joins again during the round
                 hook.sending_round(ids)
             hook.stop()
-            assert hook.sent is not None
-            counts.append(hook.sent.most)
+            counts.append(hook.most)
 
     assert counts == [2, 4, 6, 2]
 
 
 def test_a_killed_server_forgets_no_sent_round(tmp_path: Path) -> None:
-    killed = SentRounds(tmp_path, 0)
-    for _ in range(17):
-        killed.add([0])
+    experiment = prepare(read_experiment(private_tables())).experiment
+    assert experiment.privacy is not None
 
-    assert SentRounds(tmp_path, 0).most == 17 + 15
+    with Results(tmp_path, experiment) as results:
+        killed = SentRounds(experiment.privacy, experiment.rounds, results)
+        for _ in range(17):
+            killed.sending_round([0])
+
+        assert SentRounds(experiment.privacy, experiment.rounds, results).most == 17 + 15
 
 
 def test_kubernetes_only_simulates(tmp_path: Path) -> None:

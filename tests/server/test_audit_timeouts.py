@@ -1,6 +1,7 @@
 """How long an audit waits for a device's state, on a simulated clock."""
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -36,7 +37,13 @@ def test_waits_while_the_state_makes_progress(
     auditor.method.state = SimpleNamespace(vectors=1, has_optimizer=False)
     stream = connections.stream_of.return_value = MagicMock(devices=(0,), due_chunks=0)
     changed = asyncio.Event()
-    connections.ready, connections.wait_for_change = {stream}, changed.wait
+
+    async def wait_for_change(timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(changed.wait(), timeout_s)
+
+    connections.ready, connections.wait_for_change = {stream}, wait_for_change
+    connections.dispatcher.elapsed = round_s
     connections.roster.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr(_audits, "time", clock)
@@ -49,11 +56,10 @@ def test_waits_while_the_state_makes_progress(
             changed.set()
 
     async def audit() -> None:
-        audits.opening()
         await asyncio.sleep(round_s)
         audits.closed(MagicMock(opened=MagicMock(byte_count=MagicMock(ByteCount))))
         for number in range(1, 101):
             asyncio.get_running_loop().call_later(5 * number, send, number == 100)
-        await audits._wait_for_uploads()
+        await audits._states(MagicMock(wanted=list))
 
     assert simulate(audit()) - round_s == pytest.approx(waited_s)

@@ -2,6 +2,7 @@
 
 import math
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from expected_errors import raises
@@ -44,12 +45,9 @@ class Server:
         self.streams = {device: RecordingStream(device) for device in range(5)}
         self._session.roster.devices = Devices(5, **devices)
         self.dispatcher = Dispatcher(
-            self._session.roster, self.streams, self._count, clock=lambda: self.now
+            self._session.roster, self.streams, Mock(), clock=lambda: self.now
         )
         self.opened = self._open()
-
-    def _count(self) -> Any:
-        return self.opened.byte_count
 
     def _open(self) -> OpenRound:
         self.opened = self._session.open_round()

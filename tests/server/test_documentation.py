@@ -5,7 +5,7 @@ from pathlib import Path
 
 from run_events import metric_labels
 
-from comlad_server.operations._log import _LINES
+from comlad_server._events import _LINES
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 

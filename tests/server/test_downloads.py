@@ -9,9 +9,8 @@ from simulated_clock import simulate
 
 from comlad.errors import MessageError, Status
 from comlad_server._downloads import Downloads
-from comlad_server._events import Event
+from comlad_server._events import Event, EventLog
 from comlad_server._stream import Stream
-from comlad_server.operations._log import EventLog
 
 CHUNK, MIN_RATE = 10**4, 1000
 

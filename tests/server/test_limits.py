@@ -1,17 +1,13 @@
-import asyncio
 from typing import Any
 
 import pytest
 from expected_errors import raises
 
-from comlad.config import PeerIdentity
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
 from comlad_server._limits import (
-    CallLimit,
     ExponentialBackoff,
     JoinRateLimit,
-    PerPeerLock,
     RejectionBudget,
     StragglerPolicy,
 )
@@ -176,36 +172,3 @@ class TestRejectionBudget:
             budget.round_sent()
 
         assert budget.due_replies == 2000
-
-
-def test_a_key_has_four_calls_for_each_of_its_devices() -> None:
-    limit, key = CallLimit(), PeerIdentity.of_devices([0, 1])
-    calls = [limit.count(key) for _ in range(9)]
-    for call in calls[:8]:
-        call.__enter__()
-
-    with raises("unavailable", error=MessageError):
-        calls[8].__enter__()
-    calls[0].__exit__(None, None, None)
-    with limit.count(key), limit.count(None):
-        pass
-
-
-def test_a_peer_has_one_lock_until_no_call_uses_it() -> None:
-    order: list[str] = []
-
-    async def call(locks: PerPeerLock, peer: str, name: str) -> None:
-        async with locks.of(peer):
-            order.append(f"{name} in")
-            await asyncio.sleep(0)
-            order.append(f"{name} out")
-
-    async def scene() -> PerPeerLock:
-        locks = PerPeerLock()
-        await asyncio.gather(call(locks, "a", "1"), call(locks, "a", "2"), call(locks, "b", "3"))
-        return locks
-
-    locks = asyncio.run(scene())
-
-    assert order == ["1 in", "3 in", "1 out", "3 out", "2 in", "2 out"]
-    assert not locks._locks

@@ -2,9 +2,11 @@ import asyncio
 import shutil
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, cast
 
+import grpc.aio
 import pytest
 from expected_errors import raises
 
@@ -13,7 +15,7 @@ from comlad.errors import MessageError, Status
 from comlad_deploy.keys import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_server import _peers
-from comlad_server._peers import Peers
+from comlad_server._peers import Peers, peer_identity
 
 DEVICE = PeerIdentity.of_devices([0])
 
@@ -30,12 +32,13 @@ def own(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def call_of(directory: Path) -> Any:
+def call_of(directory: Path, identity: PeerIdentity = DEVICE) -> Any:
     """A call with the certificate in a directory."""
 
     class Context:
         def auth_context(self) -> dict[str, list[bytes]]:
-            return {"x509_pem_cert": [(directory / "cert.pem").read_bytes()]}
+            pem = (directory / "cert.pem").read_bytes()
+            return {"x509_pem_cert": [pem], "peer_uri": [identity.uri.encode()]}
 
     return cast(Any, Context())
 
@@ -45,8 +48,9 @@ def follow(peers: Peers, test: Callable[[list[Any]], Awaitable[None]]) -> list[A
     events: list[Any] = []
 
     async def run() -> None:
-        async with asyncio.timeout(60), peers.monitoring(events.append):
-            await test(events)
+        monitor = asyncio.create_task(peers.monitor(events.append))
+        await asyncio.wait_for(test(events), 60)
+        monitor.cancel()
 
     asyncio.run(run())
     return events
@@ -62,7 +66,7 @@ def refusal(peers: Peers, directory: Path) -> MessageError | None:
 
     async def call() -> MessageError | None:
         try:
-            with peers.admitted(call_of(directory), DEVICE):
+            with peers.admitted(call_of(directory), "device"):
                 return None
         except MessageError as error:
             return error
@@ -82,13 +86,27 @@ def test_refuses_revoked_keys_from_the_start(own: Path) -> None:
     assert refusal(peers, own / "device-1") is None
 
 
+def test_a_key_has_four_calls_for_each_of_its_devices(own: Path) -> None:
+    peers, context = Peers(own), call_of(own / "device-0", PeerIdentity.of_devices([0, 1]))
+
+    async def run() -> None:
+        with ExitStack() as calls:
+            for _ in range(7):
+                calls.enter_context(peers.admitted(context, "device"))
+            with peers.admitted(context, "device"), raises("unavailable", error=MessageError):
+                calls.enter_context(peers.admitted(context, "device"))
+            calls.enter_context(peers.admitted(context, "device"))
+
+    asyncio.run(run())
+
+
 def test_ends_open_calls_when_their_key_is_revoked(own: Path) -> None:
     peers = Peers(own)
     ended: list[str] = []
 
     async def call(name: str) -> None:
         try:
-            with peers.admitted(call_of(own / name), DEVICE):
+            with peers.admitted(call_of(own / name), "device"):
                 await asyncio.Event().wait()
         except MessageError:
             ended.append(name)
@@ -108,7 +126,7 @@ def test_ends_open_calls_when_their_key_is_revoked(own: Path) -> None:
 
 def test_a_call_that_is_cancelled_otherwise_stays_cancelled(own: Path) -> None:
     async def run() -> None:
-        with Peers(own).admitted(call_of(own / "device-0"), DEVICE):
+        with Peers(own).admitted(call_of(own / "device-0"), "device"):
             await asyncio.Event().wait()
 
     async def test() -> None:
@@ -194,7 +212,7 @@ def test_reports_when_certificates_expire(own: Path) -> None:
 
     async def test(events: list[Any]) -> None:
         await until(lambda: len(events) == 1)
-        with peers.admitted(call_of(own / "device-0"), DEVICE):
+        with peers.admitted(call_of(own / "device-0"), "device"):
             await until(lambda: len(events) == 2)
         await until(lambda: len(events) == 3)
 
@@ -203,3 +221,54 @@ def test_reports_when_certificates_expire(own: Path) -> None:
     servers = {"server": end(own / "server" / "cert.pem"), "authority": end(own / "ca.pem")}
     assert first == after == servers
     assert during == servers | {"device-0": end(own / "device-0" / "cert.pem")}
+
+
+class Call:
+    """A call on a connection with these security properties."""
+
+    def __init__(self, **properties: bytes) -> None:
+        self._properties = {name: [value] for name, value in properties.items()}
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return self._properties
+
+
+def call(**properties: bytes) -> grpc.aio.ServicerContext[Any, Any]:
+    return cast(grpc.aio.ServicerContext[Any, Any], Call(**properties))
+
+
+def test_a_peer_without_tls_has_no_identity() -> None:
+    assert peer_identity(call(transport_security_type=b"insecure"), "device") is None
+
+
+def test_the_identity_of_a_peer_is_in_its_certificate() -> None:
+    peer = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:devices:0-4,7")
+
+    assert peer_identity(peer, "device") == PeerIdentity.of_devices([0, 1, 2, 3, 4, 7])
+
+
+@pytest.mark.parametrize(
+    "properties",
+    [
+        {"transport_security_type": b"ssl"},
+        {"transport_security_type": b"ssl", "peer_uri": b"urn:comlad:devices:"},
+        {"transport_security_type": b"ssl", "peer_uri": b"urn:comlad:\xff"},
+        # gRPC has no such types today; a later one must not make certificates optional.
+        {"transport_security_type": b"tls"},
+        {},
+    ],
+)
+def test_a_certificate_without_an_identity_is_rejected(properties: dict[str, bytes]) -> None:
+    with pytest.raises(MessageError) as caught:
+        peer_identity(call(**properties), "device")
+
+    assert caught.value.status is Status.UNAUTHENTICATED
+
+
+def test_the_certificate_of_a_watcher_is_rejected_for_a_device() -> None:
+    watcher = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:watcher")
+
+    with pytest.raises(MessageError) as caught:
+        peer_identity(watcher, "device")
+
+    assert caught.value.status is Status.PERMISSION_DENIED

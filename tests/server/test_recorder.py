@@ -80,7 +80,7 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     assert checkpoint is not None
 
     totals = ServerTotals(5)
-    totals.restore(checkpoint, repeated_rounds=2)
+    totals.restore(checkpoint, again=2, summary={})
 
     assert totals.strangers == 7
     assert totals.summary()["resumed"] == [{"round": 3, "again": 2}]

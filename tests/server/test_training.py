@@ -17,11 +17,11 @@ from comlad.experiment import Prepared
 from comlad.runs import RoundRecord
 from comlad.session import Simulation, simulate
 from comlad.v1 import training_pb2 as pb
+from comlad_server._events import EventLog
 from comlad_server._peers import Peers
 from comlad_server._stream import Stream
 from comlad_server._training import TrainingRun
 from comlad_server.checkpoints import Checkpoint, Checkpoints
-from comlad_server.operations._log import EventLog
 from comlad_server.result_files import Results
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
@@ -48,9 +48,7 @@ class Run:
     ) -> None:
         self.records: list[RoundRecord] = []
         checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
-        self.training = TrainingRun(
-            prepared, results, checkpoints, self.observe, Peers(), transport=""
-        )
+        self.training = TrainingRun(prepared, results, checkpoints, self.observe, Peers())
         self._prepared = prepared
         self._connections, self._prompt = self.training.connections, prompt
         self._streams = [self._stream(device) for device in range(5)]
@@ -70,7 +68,7 @@ class Run:
             for stream in self._streams:
                 self._connections.join(stream)
                 self._connections.set_ready(stream)
-            await self.training.run()
+            await self.training.run("", max_connections=5)
 
         asyncio.run(run())
 

@@ -23,7 +23,7 @@ from typing import Any
 
 from comlad.config import SERVER, check_address, is_loopback, read_keys, split_address
 from comlad.process.portability import require_posix
-from comlad_server._transport import cannot_listen
+from comlad_server._options import cannot_listen
 from comlad_server.side_process import SideProcess
 
 logger = logging.getLogger(__name__)
@@ -144,17 +144,14 @@ class RunLink:
         self.is_over = threading.Event()
         self.exit_now = True  # do not wait for a browser to show the final view
         self._state: dict[str, Any] = {"is_healthy": True, "status": None}
-        self._answers, self._asked_s = 0, -math.inf
-        self._answered = threading.Condition()
+        self._asked_s, self._answered = -math.inf, threading.Event()
 
     def follow(self) -> None:
         """Receive status updates until the run is over."""
         with suppress(ConnectionError):
             for line in self._lines:
-                with self._answered:
-                    self._state |= json.loads(line)
-                    self._answers += 1
-                    self._answered.notify_all()
+                self._state |= json.loads(line)
+                self._answered.set()
         if "exit_now" not in self._state:  # killed
             self._state["is_healthy"] = False
             if self._state["status"] is not None:
@@ -171,15 +168,14 @@ class RunLink:
         return status
 
     def _ask(self) -> dict[str, Any]:
-        with self._answered:
-            now = time.monotonic()
-            # Rate-limited, so that a flood of requests cannot slow down the run.
-            if now >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
-                before, self._asked_s = self._answers, now
-                with suppress(OSError):  # the run has just ended
-                    self._socket.sendall(b"\n")
-                    self._answered.wait_for(lambda: self._answers != before, _ANSWER_S)
-            return self._state
+        # Rate-limited, so that a flood of requests cannot slow down the run.
+        if (now := time.monotonic()) >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
+            self._asked_s = now
+            self._answered.clear()
+            with suppress(OSError):  # the run has just ended
+                self._socket.sendall(b"\n")
+                self._answered.wait(_ANSWER_S)
+        return self._state
 
 
 def listening(address: str) -> socket.socket:
@@ -194,10 +190,7 @@ def listening(address: str) -> socket.socket:
 def is_localhost_or_ip(host: str) -> bool:
     """Return True if a Host header is localhost or an IP address, with or without a port."""
     name = host if host.endswith("]") else host.rpartition(":")[0] or host
-    if name.lower() == "localhost":
-        return True
-    try:
+    with suppress(ValueError):
         ip_address(name.removeprefix("[").removesuffix("]"))
-    except ValueError:
-        return False
-    return True
+        return True
+    return name.lower() == "localhost"

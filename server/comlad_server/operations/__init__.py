@@ -1,5 +1,6 @@
-"""Monitoring of a run: log, live status, health checks, metrics and device tables."""
+"""Monitoring of a run: live status, health checks, metrics and device tables."""
 
-from comlad_server.operations._operations import Operations
+from comlad_server.operations._services import Operations
+from comlad_server.operations._tracker import StatusTracker
 
-__all__ = ["Operations"]
+__all__ = ["Operations", "StatusTracker"]

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from comlad.config import check_address, split_address
 from comlad.runs import SITE_PREFIX, DeviceStatus, RunStatus
-from comlad_server._transport import cannot_listen
+from comlad_server._options import cannot_listen
 from comlad_server.operations._tracker import StatusTracker
 
 # The standard library's backlog of 5 is too small for many concurrent scrapes.

@@ -1,21 +1,27 @@
-"""The gRPC services for observers of a run: live status, health and reflection."""
+"""The monitoring services of a run: live status, health checks, metrics and the dashboard."""
 
 import asyncio
 import json
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1.health_pb2 import HealthCheckResponse as Health
 from grpc_reflection.v1alpha import reflection
 
 from comlad.errors import MessageError, Status
+from comlad.runs import RunState
 from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
+from comlad_server._events import Event, Observer, fan_out, log_table
+from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers, abort
-from comlad_server._tls import peer_identity
+from comlad_server.dashboard import Dashboard
+from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
 
 _MAX_WATCHERS = 16
@@ -25,13 +31,84 @@ _INTERVAL_S, _LARGE_STATUS_BYTES = 0.5, 400_000
 # Time that watchers get to read the last message.
 _FINISH_S = 1.0
 
-_Context = grpc.aio.ServicerContext[bytes, bytes]
-_HealthContext = grpc.aio.ServicerContext[HealthCheckRequest, HealthCheckResponse]
-
+_Context = grpc.aio.ServicerContext[Any, Any]
 _WATCH = pb.DESCRIPTOR.services_by_name["WatchService"].full_name
 _TRAINING = training_pb2.DESCRIPTOR.services_by_name["TrainingService"].full_name
 _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 _CHECKED = ("", _TRAINING, _WATCH)  # the names that a health check may ask for
+
+
+class Operations:
+    """Runs the services. `observe` passes an event to them and to `observers`."""
+
+    def __init__(
+        self, options: ServerOptions, tracker: StatusTracker, peers: Peers, *observers: Observer
+    ) -> None:
+        self._options, self._tracker, self._peers = options, tracker, peers
+        self._watch, self._health = WatchService(tracker, peers), HealthService()
+        page = options.page
+        self._dashboard = Dashboard(page, options.keys, options.page_public) if page else None
+        self._is_healthy = False  # whether devices can connect
+        self._metrics: str | None = None  # the address
+        self._tables: asyncio.Task[None] | None = None
+        self.observe = fan_out([tracker.observe, *observers, self._observe_end])
+
+    async def start(self, server: grpc.aio.Server, address: str) -> None:
+        """Start the gRPC server, and announce the addresses."""
+        await server.start()
+        self._is_healthy = True
+        self.observe({"event": "listening", "address": address})
+        if self._metrics is not None:
+            self.observe({"event": "metrics", "address": self._metrics})
+
+    @asynccontextmanager
+    async def serving(self, server: grpc.aio.Server) -> AsyncIterator[None]:
+        """Run the services. The gRPC server must start inside the block and stop after it."""
+        async with AsyncExitStack() as stack:
+            if (address := self._options.metrics) is not None:
+                served = serve_metrics(address, self._tracker, lambda: self._is_healthy)
+                self._metrics = stack.enter_context(served)
+            self._watch.add_to(server)
+            self._health.add_to(server)
+            stack.callback(self._health.run_is_over.set)
+            stack.push_async_callback(self.end)
+            if self._options.table_s is not None:
+                self._tables = asyncio.create_task(self._log_tables(self._options.table_s))
+            stack.callback(asyncio.create_task(self._peers.monitor(self.observe)).cancel)
+            yield
+
+    @asynccontextmanager
+    async def serving_dashboard(self) -> AsyncIterator[None]:
+        if (dashboard := self._dashboard) is None:
+            yield
+            return
+        status, directory = self._tracker.status, self._options.out
+        dashboard.start(directory, None, lambda: status().to_json(), lambda: self._is_healthy)
+        self.observe({"event": "page", "url": dashboard.url})
+        try:
+            yield
+        finally:
+            await asyncio.to_thread(dashboard.end, at_once=status().state is RunState.STOPPED)
+
+    async def end(self) -> None:
+        """Tell watchers how the run ended, and stop logging tables; metrics remain available."""
+        if self._tables is not None:
+            self._tables.cancel()
+            self._tables = None
+            log_table(self._tracker.status())
+        await self._watch.end()
+
+    async def _log_tables(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            log_table(self._tracker.status())
+
+    def _observe_end(self, event: Event) -> None:
+        if event["event"] in ("stopping", "stopped", "finished"):
+            self._is_healthy = False
+            self._health.run_is_over.set()
+        if event["event"] == "stopping" and self._dashboard is not None:
+            self._dashboard.hurry()
 
 
 class WatchService:
@@ -58,7 +135,7 @@ class WatchService:
     async def watch(self, _: bytes, context: _Context) -> None:
         """Send the status now and after changes, until the run is over."""
         try:
-            with self._peers.admitted(context, peer_identity(context, "watcher")):
+            with self._peers.admitted(context, "watcher"):
                 await self._serve(context)
         except MessageError as error:
             await abort(context, error)
@@ -107,32 +184,24 @@ class HealthService(health_pb2_grpc.HealthServicer):
     """
 
     def __init__(self) -> None:
-        self._run_is_over = asyncio.Event()
+        self.run_is_over = asyncio.Event()
 
     def add_to(self, server: grpc.aio.Server) -> None:
         health_pb2_grpc.add_HealthServicer_to_server(self, server)
         names = (_TRAINING, _WATCH, _HEALTH, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
 
-    def end(self) -> None:
-        """Answer NOT_SERVING from now on."""
-        self._run_is_over.set()
-
-    async def Check(
-        self, request: HealthCheckRequest, context: _HealthContext
-    ) -> HealthCheckResponse:
+    async def Check(self, request: HealthCheckRequest, context: _Context) -> Health:
         if request.service not in _CHECKED:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
-        if self._run_is_over.is_set():
-            return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
-        return HealthCheckResponse(status=HealthCheckResponse.SERVING)
+        return Health(status=Health.NOT_SERVING if self.run_is_over.is_set() else Health.SERVING)
 
-    async def Watch(self, request: HealthCheckRequest, context: _HealthContext) -> None:
+    async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:
         """Send the status of a service now, and NOT_SERVING when the run is over."""
         if request.service not in _CHECKED:
-            await context.write(HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN))
-        elif not self._run_is_over.is_set():
-            await context.write(HealthCheckResponse(status=HealthCheckResponse.SERVING))
-        await self._run_is_over.wait()
+            await context.write(Health(status=Health.SERVICE_UNKNOWN))
+        elif not self.run_is_over.is_set():
+            await context.write(Health(status=Health.SERVING))
+        await self.run_is_over.wait()
         if request.service in _CHECKED:
-            await context.write(HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING))
+            await context.write(Health(status=Health.NOT_SERVING))

@@ -3,11 +3,12 @@
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 from urllib.parse import unquote
 
 from comlad.experiment import Experiment
-from comlad.runs import DeviceStatus, RunState, RunStatus, Totals, printable
+from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, Totals, printable
 from comlad_server._events import Event, format_devices
 from comlad_server.checkpoints import Checkpoint
 
@@ -25,8 +26,7 @@ class StatusTracker:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.changes = 0  # the number of events; the status changes only when this does
-        self._clock = clock
-        self._lock = threading.Lock()
+        self._clock, self._lock = clock, threading.Lock()
         self._name, self._rounds = experiment.name, experiment.rounds
         self._state, self._reason = RunState.WAITING, ""
         # Separate from the session's totals, which change without holding the lock.
@@ -52,6 +52,13 @@ class StatusTracker:
             self._update_run(event)
             self._update_devices(event)
             self.changes += 1
+
+    def restore(self, records: Iterable[RoundRecord], unfinished: dict[str, Any] | None) -> None:
+        """Add the rounds of a finished run to the status."""
+        for record in records:
+            self.observe({"event": "round", "record": record})
+        if unfinished:  # the records of a finished run have no bytes by device either
+            self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
 
     def status(self) -> RunStatus:
         with self._lock:
@@ -117,7 +124,5 @@ class StatusTracker:
 
     def _speed(self) -> float | None:
         now = self._clock() if self._ended_s is None else self._ended_s
-        if not self._marks or now <= self._marks[0][0]:
-            return None
-        since, closed = self._marks[0]
-        return (self._totals.rounds - closed) / (now - since)
+        since, closed = self._marks[0] if self._marks else (now, 0)
+        return (self._totals.rounds - closed) / (now - since) if now > since else None
