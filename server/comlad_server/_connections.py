@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from itertools import islice
 
 from comlad.config import PeerIdentity
@@ -40,8 +39,6 @@ from comlad_server.checkpoints import ServerTotals
 _SUSPENSION_S = 1.0, 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
-# The time for which the summary waits if all devices that need the final model are disconnected.
-_RETURN_S = 5.0
 
 
 class Connections:
@@ -60,13 +57,13 @@ class Connections:
         self.traffic = TrafficCounter(totals.setup, observe)
         self._faults = Counter[str]()  # the number announced in the open round, by kind
         self.streams: dict[bytes, Stream] = {}  # all streams that have joined, by token
-        self._by_device: dict[int, Stream] = {}  # the same streams
-        self.dispatcher = Dispatcher(roster, self._by_device, self.traffic, self.hooks)
+        self.by_device: dict[int, Stream] = {}  # the same streams
+        self.dispatcher = Dispatcher(roster, self.by_device, self.traffic, self.hooks)
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
         self.changed = asyncio.Event()  # wakes up `wait_for_change`
-        self._stop_reason: str | None = None
+        self.stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
         """Send a round to its participants, and decide which replies to wait for."""
@@ -162,7 +159,7 @@ class Connections:
         if (seconds := self._backoff.remaining(stream.backoff_keys, now)) > 0:
             reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
-        older = {self._by_device[i]: i for i in stream.devices if i in self._by_device}
+        older = {self.by_device[i]: i for i in stream.devices if i in self.by_device}
         is_own = all(is_same_key(stream.process_key, each.process_key) for each in older)
         if not (replace or is_own):
             taken = min(older.values())
@@ -178,7 +175,7 @@ class Connections:
             self.dispatcher.dismiss(set(replaced.devices).difference(stream.devices))
             reason = "replaced by a newer connection of the same devices"
             replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
-        self._by_device.update(dict.fromkeys(stream.devices, stream))
+        self.by_device.update(dict.fromkeys(stream.devices, stream))
         self.streams[stream.token] = stream
         if self.traffic.links is not None:
             self.traffic.links.add(stream)
@@ -228,7 +225,7 @@ class Connections:
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
         """Return the server's copy of a device's estimator state, or raise MessageError."""
-        if self._by_device.get(device) is not stream:
+        if self.by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
             raise _unexpected(reason, Status.PERMISSION_DENIED, "device_id")
         if self._open is None or self._open.replies.plan_of(device).plan_id != plan_id:
@@ -258,7 +255,7 @@ class Connections:
     def _remove(self, stream: Stream) -> None:
         del self.streams[stream.token]
         for device in stream.devices:
-            del self._by_device[device]
+            del self.by_device[device]
         was_ready, traffic = stream in self.ready, self.traffic
         traffic.count([stream], self.ready, traffic.current if was_ready else self.totals.setup)
         self.ready.discard(stream)
@@ -300,11 +297,11 @@ class Connections:
 
     def stream_of(self, device: int) -> Stream | None:
         """The stream of a device, if it is ready."""
-        return self._by_device[device] if device in self.ready_devices else None
+        return self.by_device[device] if device in self.ready_devices else None
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it are banned."""
-        if (stream := self._by_device.get(device)) and (refusal := self._refusal(stream)):
+        if (stream := self.by_device.get(device)) and (refusal := self._refusal(stream)):
             self._dismiss(stream)
             stream.end(refusal)
 
@@ -343,13 +340,13 @@ class Connections:
         except TimeoutError:
             return False
         self.changed.clear()
-        if self._stop_reason is not None:
-            raise RoundError(self._stop_reason, code="stopped")
+        if self.stop_reason is not None:
+            raise RoundError(self.stop_reason, code="stopped")
         return True
 
     def stop(self, reason: str) -> None:
         """Make `wait_for_change` raise RoundError."""
-        self._stop_reason = reason
+        self.stop_reason = reason
         self.late.stop()
         self.emit("stopping", reason=reason)
         self.changed.set()
@@ -360,21 +357,9 @@ class Connections:
         for stream in self.streams.values():
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
-    async def deliver_final_model(self, seconds: float) -> None:
-        """Offer the final model, and wait up to `seconds` for the devices that asked for it."""
-        for stream in self.ready:
-            self.final.offer(stream)
-        end = limit = time.monotonic() + seconds
-        with suppress(RoundError):  # the server is being stopped
-            while self.final.pending and self._stop_reason is None:
-                are_gone, now = self.final.pending.isdisjoint(self._by_device), time.monotonic()
-                end = min(end, now + _RETURN_S) if are_gone else limit
-                if not await self.wait_for_change(end - now):
-                    return
-
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
-        busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
+        busy = [device for device, stream in self.by_device.items() if self.final.is_due(stream)]
         self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
         await self.late.tell([x for x in self.streams.values() if not self.final.is_due(x)])
 
@@ -387,7 +372,7 @@ class Connections:
         if self._open is None or (participants := self._open.plan.participants) is None:
             return self.ready
         devices = self._open.cohort.devices if with_late else participants
-        return {self._by_device[device] for device in self.ready_devices.intersection(devices)}
+        return {self.by_device[device] for device in self.ready_devices.intersection(devices)}
 
     def warn(self, warnings: Iterable[str]) -> None:
         for warning in warnings:

@@ -6,6 +6,7 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import Any
 
 from comlad.audit import Auditor, Rollback
@@ -26,6 +27,8 @@ from comlad_server.result_files import Results, versions, write_experiment_file
 
 # The default of [devices] final_wait_s.
 _FINAL_WAIT_S = 600.0
+# The time for which the summary waits if all devices that need the final model are disconnected.
+_RETURN_S = 5.0
 
 
 class TrainingRun:
@@ -198,6 +201,14 @@ class TrainingRun:
         if not final.pending:
             return False
         connections.emit("delivering", devices=sorted(final.pending))
-        await connections.deliver_final_model(session.roster.devices.final_wait_s or _FINAL_WAIT_S)
+        for stream in connections.ready:
+            final.offer(stream)
+        end = limit = time.monotonic() + (session.roster.devices.final_wait_s or _FINAL_WAIT_S)
+        with suppress(RoundError):  # the server is being stopped
+            while final.pending and connections.stop_reason is None:
+                are_gone, now = final.pending.isdisjoint(connections.by_device), time.monotonic()
+                end = min(end, now + _RETURN_S) if are_gone else limit
+                if not await connections.wait_for_change(end - now):
+                    break
         session.add_final_reports(final.reports, final.pending.union(connections.absent_devices))
         return True
