@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from textwrap import fill
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # rich is optional
     import rich.console
@@ -28,24 +29,26 @@ class Table:
         from rich import box
         from rich.text import Text
 
-        columns = list(zip(self.columns, *self.rows, strict=True))
-        widths = [max(map(len, "\n".join(column).split("\n"))) for column in columns]
+        columns = [list(column) for column in zip(self.columns, *self.rows, strict=True)]
+        texts, numbers = columns[: self.text_columns], columns[self.text_columns :]
+        if sum(_width(column) + 2 for column in columns) > console.width:
+            for column in numbers:  # their headings wrap before the gaps narrow
+                width = _width([*column[0].split(), *column[1:]])
+                column[0] = "\n".join(fill(line, width) for line in column[0].split("\n"))
+        widths = [_width(" ".join(column).split()) for column in texts] + [*map(_width, numbers)]
         gap = 2 if sum(widths) + 2 * len(widths) <= console.width else 1
-        table = rich.table.Table(
-            box=box.SIMPLE_HEAD,
-            show_edge=False,
-            pad_edge=False,
-            padding=(0, gap - 1),
-            collapse_padding=True,
-        )
-        for index, column in enumerate(columns):
-            if index < self.text_columns:
-                widths[index] = max(map(len, " ".join(column).split()), default=0)
-                table.add_column(column[0], vertical="bottom", min_width=widths[index])
-            else:
-                table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
+        edges: dict[str, Any] = {"show_edge": False, "pad_edge": False, "collapse_padding": True}
+        table = rich.table.Table(box=box.SIMPLE_HEAD, padding=(0, gap - 1), **edges)
+        for column, width in zip(texts, widths, strict=False):
+            table.add_column(column[0], vertical="bottom", min_width=width)
+        for column in numbers:
+            table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
         for row in self.rows:
             table.add_row(*map(Text, row))  # rich would parse a str as markup
         limit, console.width = console.width, max(console.width, sum(widths) + gap * len(widths))
         console.print(table, crop=False)
         console.width = limit
+
+
+def _width(cells: Sequence[str]) -> int:
+    return max(map(len, "\n".join(cells).split("\n")))
