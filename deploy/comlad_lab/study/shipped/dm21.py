@@ -11,7 +11,7 @@ from scipy.stats import linregress
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
 _DM21, _VR, _SGDM, _NAIVE = "Byz-DM21", "Byz-VR-DM21", "Byz-EF21-SGDM", "naive SGD"
-_ATTACKS = ("SF", "LF", "IPM", "ALIE")
+_ATTACKS, _MAIN = ("SF", "LF", "IPM", "ALIE"), ("SF", "ALIE")
 _WITHIN = 0.1
 
 _ROUNDS = (200, 400, 800, 1600)
@@ -61,13 +61,11 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     # Measured per run, so that the values are infinite for a run that diverged.
     relative, growth = results.each(_relative_gradient), results.each(_growth)
     for name in (_DM21, _VR):
+        ratios = {f"final / initial ‖∇F‖² under {x}": relative[x, name] for x in _ATTACKS}
         yield Claim(
             f"{name} converges to a neighborhood under every attack (criterion: the final ‖∇F‖² "
             f"is less than {_WITHIN:g} times the initial one)",
-            *(
-                Comparison(f"final / initial ‖∇F‖² under {attack}", relative[attack, name], _WITHIN)
-                for attack in _ATTACKS
-            ),
+            *(Comparison(what, ratio, _WITHIN) for what, ratio in ratios.items()),
         )
     worst = np.min([1 / relative[attack, _NAIVE] for attack in _ATTACKS], axis=0)
     yield Claim(
@@ -76,7 +74,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         Comparison("initial / final ‖∇F‖² under the worst attack", worst, 1 / _WITHIN),
     )
     early = "loss between T/10 and 3T/10"
-    for attack in ("SF", "ALIE"):
+    for attack in _MAIN:
         yield Claim(
             f"The loss of {_NAIVE} grows over time under {attack} on heterogeneous data, even with "
             "its best step size (criterion: it is higher in the last fifth of the rounds than "
@@ -88,7 +86,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         "most 10 % higher, under SF and ALIE)",
         *(
             Comparison(f"final loss of {name} / {early}, {attack}", growth[attack, name], 1.1)
-            for name, attack in product((_DM21, _VR, _SGDM), ("SF", "ALIE"))
+            for name, attack in product((_DM21, _VR, _SGDM), _MAIN)
         ),
     )
     yield Claim(
@@ -115,64 +113,46 @@ def _compared(results: StudyResults, one: str, other: str) -> Comparison:
 def batch_claims(results: StudyResults) -> Iterator[Claim]:
     """The paper's claim that small batches suffice, and our claim about why."""
     final = results.each(final_gradient)
-
-    def ratio(name: str) -> NDArray[np.float64]:
-        return final[name, "b = 1"] / final[name, "all samples"]
-
+    ratio = {x: final[x, "b = 1"] / final[x, "all samples"] for x in (_DM21, _VR, "Byz-EF21-SGD")}
     yield Claim(
         "No large batch is needed (criterion: with one sample per round the final ‖∇F‖² is at most "
         "twice that with all samples)",
-        *(
-            Comparison(f"‖∇F‖² of {name}, b = 1 / all samples", ratio(name), 2.0)
-            for name in (_DM21, _VR)
-        ),
+        *(Comparison(f"‖∇F‖² of {x}, b = 1 / all samples", ratio[x], 2.0) for x in (_DM21, _VR)),
     )
     yield Claim(
         "Ours: momentum enables small batches (criterion: without it, in Byz-EF21-SGD, the final "
         "‖∇F‖² with one sample is more than 10 times that with all samples)",
-        Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio("Byz-EF21-SGD"), 0.1),
+        Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio["Byz-EF21-SGD"], 0.1),
     )
 
 
 def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
     """The LAD paper's claims about stateful methods, and our claim about combining both."""
     final = results.each(final_gradient)
-    lad, over_lad = "Com-LAD, d = 3", ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
+    lad, both = "Com-LAD, d = 3", ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
+    # The factor by which redrawing the Byzantine devices increases ‖∇F‖², by method and attack.
+    larger = {(x, y): final[x, y, "redrawn"] / final[x, y, "fixed"] for x, y, _ in final}
 
-    def larger(name: str, attack: str) -> NDArray[np.float64]:
-        """The factor by which redrawing the Byzantine devices increases ‖∇F‖²."""
-        return final[name, attack, "redrawn"] / final[name, attack, "fixed"]
+    def gain(attack: str, devices: str) -> Comparison:
+        ratio = final[both[1], attack, devices] / final[lad, attack, devices]
+        return Comparison(f"‖∇F‖² of {both[1]} / {lad}, {attack}, {devices}", ratio)
 
-    for attack in ("SF", "ALIE"):
+    for attack in _MAIN:
         yield Claim(
             "LAD paper: methods that use history suffer if the Byzantine devices are redrawn every "
             f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 + LAD is larger than with "
             "fixed Byzantine devices)",
-            *(
-                Comparison(f"‖∇F‖² of {name}, fixed / redrawn", 1 / larger(name, attack))
-                for name in over_lad
-            ),
+            *(Comparison(f"‖∇F‖² of {x}, fixed / redrawn", 1 / larger[x, attack]) for x in both),
         )
     yield Claim(
         "LAD paper: LAD, which has no state, is not affected (criterion: the final ‖∇F‖² is at "
         "most 25 % larger under either attack)",
-        *(
-            Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {attack}", larger(lad, attack), 1.25)
-            for attack in ("SF", "ALIE")
-        ),
+        *(Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {x}", larger[lad, x], 1.25) for x in _MAIN),
     )
     yield Claim(
-        "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with "
-        f"redrawn Byzantine devices (criterion: smaller final ‖∇F‖² of {over_lad[1]} than of "
-        f"{lad})",
-        *(
-            Comparison(
-                f"‖∇F‖² of {over_lad[1]} / {lad}, {attack}, {devices}",
-                final[over_lad[1], attack, devices] / final[lad, attack, devices],
-            )
-            for attack in ("SF", "ALIE")
-            for devices in ("fixed", "redrawn")
-        ),
+        "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with redrawn "
+        f"Byzantine devices (criterion: smaller final ‖∇F‖² of {both[1]} than of {lad})",
+        *(gain(attack, devices) for attack in _MAIN for devices in ("fixed", "redrawn")),
     )
 
 
@@ -185,11 +165,9 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
     """Check the number of rounds needed to reach ε, using the slope of log T against log ε."""
     epsilon = results.each(root_mean_gradient)
     for regime in ("λ = 0.1", "λ = 0.00056"):
-        reached = {
-            name: np.array([epsilon[f"{name}, {regime}, T = {rounds}"] for rounds in _ROUNDS])
-            for name in _EXPONENTS
-        }
+        reached = {}
         for name, exponent in _EXPONENTS.items():
+            reached[name] = np.array([epsilon[f"{name}, {regime}, T = {x}"] for x in _ROUNDS])
             slopes = np.array([_power(own, _ROUNDS) for own in reached[name].T])
             what = f"deviation of the fitted slope ({slopes.mean():.2f})"
             yield Claim(
@@ -228,11 +206,9 @@ def straightness(run: RunResult) -> float:
 
 
 def _line(run: RunResult) -> tuple[float, float, float]:
-    """Fit a line to log F(x_t) until F is twice its minimum.
+    """Fit a line to log F(x_t) until F is twice its minimum; NaN if the loss hardly falls.
 
-    Returns:
-        The slope, R², and the ratio of the second half's slope to the first half's (1 for linear
-        convergence). All are NaN if the loss hardly falls.
+    Returns the slope, R², and the ratio of the second half's slope to the first half's.
     """
     losses, rounds = np.array(run.metrics["loss"]), np.array(run.rounds)
     end = int(np.flatnonzero(losses <= 2 * losses.min())[0]) + 1
@@ -248,8 +224,7 @@ def _line(run: RunResult) -> tuple[float, float, float]:
 
 def linear_claims(results: StudyResults) -> Iterator[Claim]:
     """Check for initial linear convergence under the PŁ condition."""
-    r2 = results.each(straightness)
-    halves = results.each(lambda run: _line(run)[2])
+    r2, halves = results.each(straightness), results.each(lambda run: _line(run)[2])
     falls = results.each(smallest_relative_loss)
     for name in (_DM21, _VR):
         yield Claim(
@@ -265,11 +240,8 @@ def linear_claims(results: StudyResults) -> Iterator[Claim]:
 def variance_claims(results: StudyResults) -> Iterator[Claim]:
     """Check how the estimation error depends on η, and how much remains on non-IID data."""
     error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
-    errors = {
-        name: np.array([error["IID", name, f"η = {momentum:g}"] for momentum in _MOMENTA])
-        for name in (_DM21, _VR)
-    }
-    slopes = np.array([_power(np.array(_MOMENTA), own) for own in errors[_VR].T])
+    dm21, vr = (np.array([error["IID", x, f"η = {y:g}"] for y in _MOMENTA]) for x in (_DM21, _VR))
+    slopes = np.array([_power(np.array(_MOMENTA), own) for own in vr.T])
     yield Claim(
         f"On IID data, the estimation error of {_VR} is proportional to η "
         "(criterion: slope of log error against log η above 0.7)",
@@ -278,13 +250,11 @@ def variance_claims(results: StudyResults) -> Iterator[Claim]:
     yield Claim(
         f"At the smallest η, {_MOMENTA[-1]:g}, the error of {_VR} is below that of {_DM21}, whose "
         "momentum lags behind the model",
-        Comparison(f"error of {_VR} / {_DM21}", errors[_VR][-1] / errors[_DM21][-1]),
+        Comparison(f"error of {_VR} / {_DM21}", vr[-1] / dm21[-1]),
     )
     final = results.each(final_gradient)
-    one, other, whole = (
-        final["one class per device", name, _FLOOR]
-        for name in (_DM21, _VR, f"{_DM21}, all samples")
-    )
+    names = _DM21, _VR, f"{_DM21}, all samples"
+    one, other, whole = (final["one class per device", name, _FLOOR] for name in names)
     yield Claim(
         "Ours: on heterogeneous data the final error is due to heterogeneity, which variance "
         f"reduction does not lower (criterion: at {_FLOOR} and with one class per device, the "

@@ -1,6 +1,6 @@
 """The LAD paper's claims about Figures 4 to 6. Where it gives no criterion, we state our own."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ _UNDERWEIGHTED = (
     "thirds of the sum of squared norms. Compared with the mean, NNM gives them less than half "
     "the weight, and all other gradients 1.25 times the weight."
 )
-_CLOSE = "criterion: at least 90 % of DRACO's loss reduction"
 
 # Figure 5.
 _LOW, _HIGH = "σ_H = 0", "σ_H = 0.1"
@@ -54,36 +53,23 @@ def fig4_claims(results: StudyResults) -> Iterator[Claim]:
     reasons = {"CWTM": _TOO_FEW, "CWTM-NNM": _UNDERWEIGHTED}
     yield _mean_is_worst(losses, "VA", [*_OTHERS, "DRACO"], 20, reasons)
     yield Claim("LAD-CWTM has a lower loss than CWTM", *(below(name, "CWTM") for name in _LOADS))
-    yield Claim(
-        "The loss of LAD-CWTM falls as d grows",
-        below(_LOADS[1], _LOADS[0]),
-        below(_LOADS[2], _LOADS[1]),
-    )
-    yield Claim(
-        "LAD-CWTM-NNM has a lower loss than CWTM-NNM",
-        *(below(name, "CWTM-NNM") for name in _LOADS_NNM),
-    )
-    yield Claim(
-        "LAD-CWTM-NNM has a lower loss than LAD-CWTM",
-        *(below(name, plain) for name, plain in zip(_LOADS_NNM, _LOADS, strict=True)),
-    )
-    yield Claim(
-        "DRACO has the lowest loss of all methods",
-        *(below("DRACO", name) for name in ["VA", *_OTHERS]),
-    )
+    yield Claim("The loss of LAD-CWTM falls as d grows", *map(below, _LOADS[1:], _LOADS))
+    with_nnm = [below(name, "CWTM-NNM") for name in _LOADS_NNM]
+    yield Claim("LAD-CWTM-NNM has a lower loss than CWTM-NNM", *with_nnm)
+    yield Claim("LAD-CWTM-NNM has a lower loss than LAD-CWTM", *map(below, _LOADS_NNM, _LOADS))
+    with_draco = [below("DRACO", name) for name in ["VA", *_OTHERS]]
+    yield Claim("DRACO has the lowest loss of all methods", *with_draco)
     yield Claim(
         "DRACO removes the attack completely (criterion: its loss matches the no-attack loss "
         "to a relative error below 10⁻⁶)",
         losses.same("DRACO", "no attack", 1e-6),
     )
-    yield Claim(
-        f"LAD with d = 20 and NNM is very close to DRACO ({_CLOSE})",
-        losses.missing_decrease(_LOADS_NNM[2], "DRACO", 0.1, ""),
-    )
-    yield Claim(
-        f"LAD with d = 20 and without NNM is very close to DRACO ({_CLOSE})",
-        losses.missing_decrease(_LOADS[2], "DRACO", 0.1, _TOO_FEW),
-    )
+    for name, nnm, reason in ((_LOADS_NNM[2], "NNM", ""), (_LOADS[2], "without NNM", _TOO_FEW)):
+        yield Claim(
+            f"LAD with d = 20 and {nnm} is very close to DRACO (criterion: at least 90 % of "
+            "DRACO's loss reduction)",
+            losses.missing_decrease(name, "DRACO", 0.1, reason),
+        )
     yield Claim(
         "A device computes 41 gradients with DRACO and half as many with LAD at d = 20 (criterion: "
         "45 to 55 % of them)",
@@ -92,61 +78,43 @@ def fig4_claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def fig5_claims(results: StudyResults) -> Iterator[Claim]:
-    loss = results.each("loss")
-    initial = results.each(lambda run: run.metrics["loss"][0])
+    losses = Losses(results)
 
     def ratio(rule: str, at: str) -> NDArray[np.float64]:
-        return loss[at, f"LAD-{rule}"] / loss[at, rule]
+        return losses.ratio((at, f"LAD-{rule}"), (at, rule))
 
-    def gap(rule: str, at: str) -> NDArray[np.float64]:
-        return loss[at, rule] - loss[at, f"LAD-{rule}"]
+    def by_ratio(rule: str) -> Comparison:
+        what = f"LAD-{rule} / {rule} at 0.1, divided by its value at 0"
+        return Comparison(what, ratio(rule, _HIGH) / ratio(rule, _LOW), reason=_ALREADY_DIFFERENT)
+
+    def by_difference(rule: str) -> Comparison:
+        low, high = (losses.final[x, rule] - losses.final[x, f"LAD-{rule}"] for x in (_LOW, _HIGH))
+        what = f"({rule} − LAD-{rule}) at 0 minus its value at 0.1, over the initial loss"
+        return Comparison(what, (low - high) / losses.initial[_HIGH, rule], 0.0)
 
     for at in (_LOW, _HIGH):
         yield Claim(
             f"LAD has a lower loss than the same aggregator without redundancy at {at}",
             *(Comparison(f"LAD-{rule} / {rule}", ratio(rule, at)) for rule in _RULES),
         )
-    yield Claim(
-        "LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: ratio of losses, the "
-        "distance on a logarithmic axis)",
-        *(
-            Comparison(
-                f"LAD-{rule} / {rule} at 0.1, divided by its value at 0",
-                ratio(rule, _HIGH) / ratio(rule, _LOW),
-                reason=_ALREADY_DIFFERENT,
-            )
-            for rule in _RULES
-        ),
-    )
-    yield Claim(
-        "LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: difference of losses, the "
-        "distance on a linear axis)",
-        *(
-            Comparison(
-                f"({rule} − LAD-{rule}) at 0 minus its value at 0.1, over the initial loss",
-                (gap(rule, _LOW) - gap(rule, _HIGH)) / initial[_HIGH, rule],
-                0.0,
-            )
-            for rule in _RULES
-        ),
-    )
+    for criterion, compare in (
+        ("ratio of losses, the distance on a logarithmic axis", by_ratio),
+        ("difference of losses, the distance on a linear axis", by_difference),
+    ):
+        text = f"LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: {criterion})"
+        yield Claim(text, *map(compare, _RULES))
 
 
 def fig6_claims(results: StudyResults) -> Iterator[Claim]:
     losses = Losses(results)
-    below, loss = losses.below, losses.final
+    below, ratio = losses.below, losses.ratio
     reasons = {_NNM: _SELECTIVE, _TGN: _SELECTIVE, _CWTM: _ZEROS}
     yield _mean_is_worst(losses, _VA, [_CWTM, _NNM, _TGN, _LAD, _LAD_NNM], 30, reasons)
-    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-LAD-CWTM", below(_LAD_NNM, _LAD))
-    yield Claim("Com-LAD-CWTM has a lower loss than Com-CWTM", below(_LAD, _CWTM))
-    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-CWTM-NNM", below(_LAD_NNM, _NNM))
-    yield Claim(
-        "Redundancy helps more with NNM than without (criterion: ratio of losses)",
-        Comparison(
-            f"({_LAD_NNM} / {_NNM}) / ({_LAD} / {_CWTM})",
-            (loss[_LAD_NNM] / loss[_NNM]) / (loss[_LAD] / loss[_CWTM]),
-        ),
-    )
+    for better, worse in ((_LAD_NNM, _LAD), (_LAD, _CWTM), (_LAD_NNM, _NNM)):
+        yield Claim(f"{better} has a lower loss than {worse}", below(better, worse))
+    what = f"({_LAD_NNM} / {_NNM}) / ({_LAD} / {_CWTM})"
+    gains = Comparison(what, ratio(_LAD_NNM, _NNM) / ratio(_LAD, _CWTM))
+    yield Claim("Redundancy helps more with NNM than without (criterion: ratio of losses)", gains)
     yield Claim(
         "Even d = 3 yields significant gains (criterion: the loss reduction is at least 25 % "
         "larger than without redundancy)",
@@ -156,15 +124,11 @@ def fig6_claims(results: StudyResults) -> Iterator[Claim]:
     yield Claim(
         "Com-TGN has a slightly lower loss than Com-LAD-CWTM (criterion: by at most 5 %)",
         below(_TGN, _LAD, _SELECTIVE),
-        losses.within(_LAD, _TGN, 0.05),
+        below(_LAD, _TGN, factor=1.05),
     )
-    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-TGN", below(_LAD_NNM, _TGN))
-    yield Claim(
-        "Order of losses: Com-LAD-CWTM-NNM < Com-TGN < Com-LAD-CWTM < Com-CWTM",
-        below(_LAD_NNM, _TGN),
-        below(_TGN, _LAD, _SELECTIVE),
-        below(_LAD, _CWTM),
-    )
+    order = below(_LAD_NNM, _TGN), below(_TGN, _LAD, _SELECTIVE), below(_LAD, _CWTM)
+    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-TGN", order[0])
+    yield Claim("Order of losses: Com-LAD-CWTM-NNM < Com-TGN < Com-LAD-CWTM < Com-CWTM", *order)
 
 
 def _mean_is_worst(
@@ -196,39 +160,30 @@ def relative_loss(run: RunResult) -> float:
 
 
 class Losses:
-    """The final losses of all methods, by name."""
+    """The initial and final losses of all methods, and comparisons between them."""
 
     def __init__(self, results: StudyResults) -> None:
         self.final = results.each("loss")
-        self._initial = results.each(lambda run: run.metrics["loss"][0])
+        self.initial = results.each(lambda run: run.metrics["loss"][0])
 
-    def below(self, better: str, worse: str, reason: str = "") -> Comparison:
-        """Check that one method has a lower loss than another."""
-        return Comparison(f"{better} / {worse}", self._ratio(better, worse), reason=reason)
+    def ratio(self, above: Hashable, below: Hashable) -> NDArray[np.float64]:
+        return self.final[above] / self.final[below]
 
-    def within(self, near: str, target: str, excess: float) -> Comparison:
-        """Check that the loss of `near` is below (1 + excess) times the loss of `target`."""
-        return Comparison(f"{near} / {target}", self._ratio(near, target), 1 + excess)
+    def below(self, better: str, worse: str, reason: str = "", factor: float = 1.0) -> Comparison:
+        """Check that the loss of `better` is below `factor` times the loss of `worse`."""
+        return Comparison(f"{better} / {worse}", self.ratio(better, worse), factor, reason)
 
     def same(self, method: str, target: str, tolerance: float) -> Comparison:
-        """Check that two methods have the same loss, up to a relative tolerance."""
-        difference = np.abs(self._ratio(method, target) - 1)
+        difference = np.abs(self.ratio(method, target) - 1)
         return Comparison(f"relative difference of {method} and {target}", difference, tolerance)
 
     def missing_decrease(self, near: str, target: str, part: float, reason: str) -> Comparison:
         """Check that `near` falls short of the loss decrease of `target` by less than `part`."""
-        what = f"1 − decrease of {near} / decrease of {target}"
-        return Comparison(what, 1 - self._decrease_ratio(near, target), part, reason)
+        reached = self.less_decrease(near, target, part)
+        return Comparison(f"1 − {reached.what}", 1 - reached.values, part, reason)
 
     def less_decrease(self, slow: str, fast: str, part: float) -> Comparison:
         """Check that `slow` achieves less than `part` times the loss decrease of `fast`."""
-        what = f"decrease of {slow} / decrease of {fast}"
-        return Comparison(what, self._decrease_ratio(slow, fast), part)
-
-    def _ratio(self, above: str, below: str) -> NDArray[np.float64]:
-        return self.final[above] / self.final[below]
-
-    def _decrease_ratio(self, above: str, below: str) -> NDArray[np.float64]:
-        """The ratio of the decreases F(x_0) − F(x_T); NaN if the second loss did not decrease."""
-        first, second = (self._initial[name] - self.final[name] for name in (above, below))
-        return np.where(second > 0, first / second, np.nan)
+        first, second = (self.initial[name] - self.final[name] for name in (slow, fast))
+        ratio = np.where(second > 0, first / second, np.nan)
+        return Comparison(f"decrease of {slow} / decrease of {fast}", ratio, part)

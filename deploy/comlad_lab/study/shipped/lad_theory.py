@@ -8,7 +8,7 @@ affect the figures, which use only κ1 and κ2.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -24,23 +24,14 @@ from comlad_lab.tables import Table
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """The bounds of Theorem 1 (Com-LAD). For δ = 0, it reduces to Theorem 2 (LAD).
+    """The bounds of Theorem 1 (Com-LAD). For δ = 0, it reduces to Theorem 2 (LAD)."""
 
-    Args:
-        devices: N, the number of devices and of subsets.
-        honest: H, the number of honest devices.
-        load: d, the number of subsets per device.
-        kappa: κ, the robustness coefficient of the aggregator (Definition 1).
-        beta: β, the bound on heterogeneity (Assumption 2).
-        delta: δ of the compressor (Definition 2); 0 for LAD.
-    """
-
-    devices: int
-    honest: int
-    load: int
-    kappa: float
-    beta: float = 1.0
-    delta: float = 0.0
+    devices: int  # N, also the number of subsets
+    honest: int  # H
+    load: int  # d, the number of subsets per device
+    kappa: float  # κ, the robustness coefficient of the aggregator (Definition 1)
+    beta: float = 1.0  # β, the bound on heterogeneity (Assumption 2)
+    delta: float = 0.0  # δ of the compressor (Definition 2); 0 for LAD
 
     @property
     def constants(self) -> tuple[float, float]:
@@ -113,31 +104,23 @@ class Fact(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TheoryFigure:
-    """The plot of a formula, with the paper's claims and our remarks.
-
-    Args:
-        axis: The label of the x axis.
-        variable: The field of `Bounds` that varies.
-        shown: The x values that are marked with a dot.
-    """
+    """The plot of a formula, with the paper's claims and our remarks."""
 
     key: str
     title: str
     setting: str
-    axis: str
-    variable: str
+    axis: str  # the label of the x axis
+    variable: str  # the field of `Bounds` that varies
     bounds: Sequence[Bounds]
-    shown: Sequence[float]
+    shown: Sequence[float]  # the x values that are marked with a dot
     facts: Sequence[Fact]
     remarks: Sequence[str]
 
 
 def fig2() -> TheoryFigure:
     """The error term as a function of δ, for d = 5."""
-    values = [step / 20 for step in range(101)]
-    bounds = [replace(_PAPER, delta=value) for value in values]
-    errors = [bound.error_order() for bound in bounds]
-    holds = _increases(errors)
+    bounds = [replace(_PAPER, delta=step / 20) for step in range(101)]
+    errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
     feasible = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
     return TheoryFigure(
         key="fig2",
@@ -147,16 +130,7 @@ def fig2() -> TheoryFigure:
         variable="delta",
         bounds=bounds,
         shown=[0, 0.5, 1, 2, 3, 4, 5],
-        facts=[
-            Fact(
-                "The error term falls as δ falls",
-                holds,
-                f"{errors[-1]:.4g} at δ = {values[-1]:g}, {errors[10]:.4g} at "
-                f"δ = {values[10]:g}, {errors[0]:.4g} at δ = 0; "
-                f"monotone: {'yes' if holds else 'no'}",
-            ),
-            _overhead(),
-        ],
+        facts=[_falls("The error term falls as δ falls", "δ", errors, (5, 0.5, 0)), _overhead()],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
             f"only for δ below {feasible:.3g}. For larger δ there is no guarantee, which does "
@@ -168,8 +142,8 @@ def fig2() -> TheoryFigure:
 def fig3() -> TheoryFigure:
     """The error term as a function of d, for δ = 0.5."""
     bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
-    errors = [bound.error_order() for bound in bounds]
-    holds = _increases(errors[::-1])
+    errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
+    falls = _falls("The error term falls as d grows", "d", errors, (1, 20, 100))
     feasible = sum(bound.applies for bound in bounds)
     return TheoryFigure(
         key="fig3",
@@ -179,15 +153,7 @@ def fig3() -> TheoryFigure:
         variable="load",
         bounds=bounds,
         shown=[1, 5, 10, 20, 50, 100],
-        facts=[
-            Fact(
-                "The error term falls as d grows",
-                holds,
-                f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, "
-                f"{errors[-1]:.4g} at d = 100; monotone: {'yes' if holds else 'no'}",
-            ),
-            *_facts_without_compression(),
-        ],
+        facts=[falls, *_facts_without_compression()],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
             f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
@@ -217,20 +183,16 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
 
 def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
     """Write the plot, its numbers and its page; return the results as JSON."""
-    title = f"Figure {figure.key[-1]}: {figure.title}"
+    title, formula = f"Figure {figure.key[-1]}: {figure.title}", f"Formula {figure.setting}."
     write_file(out / "results.csv", to_csv(rows(figure)))
     plot = _draw(figure)
-    plot.add_heading(title, f"Formula {figure.setting}.")
+    plot.add_heading(title, formula)
     plot.write(out / "curves.png")
     claims = [[x.claim, "yes" if x.holds else "**no**", x.measured] for x in figure.facts]
-    blocks = [
-        f"# {title}",
-        f"Formula {figure.setting}.",
-        f"{sum(x.holds for x in figure.facts)} of {len(claims)} claims hold.",
-        Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown(),
-        f"![{figure.title}](curves.png)",
-    ]
-    write_file(out / f"{figure.key}.md", "\n\n".join([*blocks, *figure.remarks]) + "\n")
+    held = f"{sum(x.holds for x in figure.facts)} of {len(claims)} claims hold."
+    table = Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown()
+    blocks = [f"# {title}", formula, held, table, f"![{figure.title}](curves.png)", *figure.remarks]
+    write_file(out / f"{figure.key}.md", "\n\n".join(blocks) + "\n")
     for fact in () if is_quiet else figure.facts:
         print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
     return {"figure": figure.key, "claims": [fact._asdict() for fact in figure.facts]}
@@ -249,12 +211,18 @@ def _draw(figure: TheoryFigure) -> StyledFigure:
     return plot
 
 
+def _falls(claim: str, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]) -> Fact:
+    holds = _decreases(errors.values())
+    points = ", ".join(f"{errors[x]:.4g} at {symbol} = {x:g}" for x in quoted)
+    return Fact(claim, holds, f"{points}; monotone: {'yes' if holds else 'no'}")
+
+
 def _overhead() -> Fact:
     """Bits per vector as a function of δ; random sparsification has δ = Q/Q̂ − 1."""
     bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 25, 20)}
     return Fact(
         "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
-        _increases(list(reversed(bits.values()))),
+        _decreases(bits.values()),
         "Q = 100, float32 values, entropy of the indices: "
         + ", ".join(f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()),
     )
@@ -273,7 +241,7 @@ def _facts_without_compression() -> Iterator[Fact]:
     )
     yield Fact(
         "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
-        _increases(errors[::-1]) and errors[-1] == 0,
+        _decreases(errors) and errors[-1] == 0,
         f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, {errors[-1]:g} at d = 100",
     )
 
@@ -282,5 +250,5 @@ def _root(bound: Bounds) -> float:
     return 1 / bound.devices - bound.margin
 
 
-def _increases(values: Sequence[float]) -> bool:
-    return all(first < second for first, second in pairwise(values))
+def _decreases(values: Iterable[float]) -> bool:
+    return all(first > second for first, second in pairwise(values))

@@ -31,7 +31,7 @@ def test_compares_final_losses(directory: Path) -> None:
 
 @pytest.mark.parametrize(("loss", "holds"), [(4.1, True), (4.3, False)])
 def test_allows_a_relative_excess(directory: Path, loss: float, holds: bool) -> None:
-    assert losses(directory, a=[8, loss], b=[8, 4]).within("a", "b", 0.05).holds is holds
+    assert losses(directory, a=[8, loss], b=[8, 4]).below("a", "b", factor=1.05).holds is holds
 
 
 @pytest.mark.parametrize(("loss", "holds"), [(4 + 1e-7, True), (4 - 1e-7, True), (4.1, False)])
