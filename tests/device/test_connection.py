@@ -11,12 +11,13 @@ import pytest
 from cluster import PATIENCE_S, SMALL, free_address, wait_until
 from loopback import loopback_server
 from stranger import Stranger
+from viewing import watch
 
 from comlad_deploy.keys import make_keys
 from comlad_device import connection
 from comlad_device._client import Client
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError
-from comlad_lab.view.watch import WatchError, watch
+from comlad_lab.view.watch import WatchError
 
 
 @pytest.mark.sampled

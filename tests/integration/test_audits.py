@@ -30,7 +30,7 @@ from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.keys import make_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify
-from comlad_lab.view._status_text import status_line
+from comlad_lab.view.watch import status_line
 from comlad_server._audits import Audits
 
 pytestmark = pytest.mark.integration

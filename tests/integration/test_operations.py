@@ -14,8 +14,9 @@ from cluster import PATIENCE_S, SMALL, comlad, devices, serving
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from viewing import watch
 
-from comlad_lab.view.watch import WatchError, watch
+from comlad_lab.view.watch import WatchError
 
 pytestmark = pytest.mark.integration
 

@@ -21,6 +21,7 @@ from expected_errors import raises
 from loopback import loopback_server
 from parity import compare_engines
 from privacy_trials import private_tables, write_records
+from viewing import report
 
 from comlad.datasets import read_device_samples
 from comlad.errors import ConfigError
@@ -32,7 +33,6 @@ from comlad.session import Simulation
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection import ServerRefusedError
-from comlad_lab.view.report import report
 from comlad_server._privacy import PrivacyBookkeeping, SentRounds
 from comlad_server.result_files import Results
 

@@ -11,10 +11,11 @@ import pytest
 from cluster import PATIENCE_S, SMALL, serving, wait_until
 from loopback import LoopbackServer, loopback_server
 from stranger import open_channel
+from viewing import watch
 
 from comlad_deploy.keys import make_keys, revoke_keys
 from comlad_device.connection import ServerRefusedError
-from comlad_lab.view.watch import WatchError, watch
+from comlad_lab.view.watch import WatchError
 
 pytestmark = pytest.mark.integration
 

@@ -16,7 +16,7 @@ from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader, describe_audits
 from comlad_lab.replay import replay_run
 from comlad_lab.verify import verify
-from comlad_lab.view._status_text import status_line
+from comlad_lab.view.watch import status_line
 
 pytestmark = pytest.mark.integration
 

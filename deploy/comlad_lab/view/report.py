@@ -8,7 +8,7 @@ from dataclasses import asdict
 from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from rich.console import Console
 
@@ -27,25 +27,11 @@ _SECRET = "not possible: the privacy noise is secret"
 # The reasons kept in report.json and report.txt. An attacker can cause any number of them.
 _MAX_REASONS, _PRINTED_REASONS = 50, 12
 
-
-class _Reason(NamedTuple):
-    """The replies of one device that were rejected or stray for the same reason."""
-
-    device: int
-    kind: str  # "rejected" or "stray"
-    reason: str
-    times: int
-    rounds: tuple[int, int]  # the first and the last
+Reason = dict[str, Any]  # an entry of "reasons" in report.json
 
 
 def report(
-    directory: Path,
-    out: Path | None = None,
-    *,
-    wait: float = 0.0,
-    replay: bool = False,
-    data: str | None = None,
-    as_json: bool = False,
+    directory: Path, out: Path | None, *, wait: float, replay: bool, data: str | None, as_json: bool
 ) -> None:
     """Write report.txt, report.json and page.html; raise ComladError if a replay differs."""
     require(wait >= 0, "--wait", wait, "must be at least 0")
@@ -65,17 +51,11 @@ def report(
         text = _text(summary, status, reasons, outcome if replay else None)
     write_file(out / "report.txt", text)
     page = write_page(directory, out=out)
-    contents = {
-        "name": status.name,
-        "directory": str(directory),
-        **summary,
-        "by_device": status.to_json()["devices"],
-        "reasons": [reason._asdict() for reason in reasons],
-        **({} if replayed is None else {"replay": asdict(replayed)}),
-        **({"replay": {"equal": None, "reason": _SECRET}} if replay and is_secret else {}),
-        "page": str(page),
-    }
-    encoded = json.dumps(contents, indent=2)
+    contents = {"name": status.name, "directory": str(directory), **summary}
+    contents |= {"by_device": status.to_json()["devices"], "reasons": reasons}
+    if replay:
+        contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": _SECRET}
+    encoded = json.dumps(contents | {"page": str(page)}, indent=2)
     write_file(out / "report.json", encoded + "\n")
     print(encoded if as_json else f"{text}\ndashboard: {page}")
     if replayed is not None and not replayed.equal:
@@ -83,20 +63,23 @@ def report(
         raise ComladError(message, code="mismatch")
 
 
-def _count_reasons(records: Iterable[RoundRecord]) -> list[_Reason]:
-    """The most frequent reasons, in descending order."""
+def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
+    """The most frequent reasons for which a device's replies were rejected or stray."""
     rounds = defaultdict[tuple[int, str, str], list[int]](list)
     for record in records:
         for device, reason in record.participation.rejected.items():
             rounds[device, "rejected", reason].append(record.round)
         for device, reason in record.stray:
             rounds[device, "stray", reason].append(record.round)
-    reasons = [_Reason(*key, len(when), (when[0], when[-1])) for key, when in rounds.items()]
-    return sorted(reasons, key=lambda reason: -reason.times)[:_MAX_REASONS]
+    frequent = sorted(rounds.items(), key=lambda each: -len(each[1]))[:_MAX_REASONS]
+    return [
+        {"device": i, "kind": kind, "reason": reason, "times": len(at), "rounds": (at[0], at[-1])}
+        for (i, kind, reason), at in frequent
+    ]
 
 
 def _text(
-    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[_Reason], replay: str | None
+    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[Reason], replay: str | None
 ) -> str:
     stream = StringIO()
     console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
@@ -143,9 +126,10 @@ def _bytes_table(summary: Mapping[str, Any]) -> Table:
     return Table(headings, rows)
 
 
-def _reasons_table(reasons: Iterable[_Reason]) -> Table:
+def _reasons_table(reasons: Iterable[Reason]) -> Table:
     rows = []
-    for device, kind, reason, times, (first, last) in reasons:
+    for each in reasons:
+        (first, last), text = each["rounds"], f"{each['kind']}: {printable(each['reason'])}"
         rounds = f"{first}" if first == last else f"{first}–{last}"
-        rows.append([f"{kind}: {printable(reason)}", str(device), str(times), rounds])
+        rows.append([text, str(each["device"]), str(each["times"]), rounds])
     return Table(["reason", "device", "times", "rounds"], rows)

@@ -27,8 +27,6 @@ _PATIENCE_S = 30.0
 _POLL_S = 0.5
 # Marks our event files, so that logging a run again replaces only those.
 _SUFFIX = ".comlad"
-# Trackers group metrics by prefix. TensorBoard expands the first two groups: accuracy and loss.
-_GROUPS = dict.fromkeys(REPLY_KINDS, "replies")
 
 # Waits up to the given number of seconds; returns True if the run is over.
 WaitForEnd = Callable[[float], bool]
@@ -39,19 +37,14 @@ Kind = Literal["tensorboard", "mlflow", "wandb"]
 
 @dataclass(frozen=True, slots=True)
 class TrackedRun:
-    """The metadata of a run. TensorBoard writes to `directory`; `started` is a Unix time."""
-
     name: str
     parameters: dict[str, str | int | float | bool]
-    directory: Path
-    started: float
+    directory: Path  # for TensorBoard's files
+    started: float  # Unix time
 
 
 def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None:
-    """Log runs, or every run of a study, to a tracker.
-
-    With `follow`, keep logging until the run ends; a stopped run may still be resumed.
-    """
+    """Log runs, or every run of a study; with `follow`, until the run can no longer be resumed."""
     check_installed(kind, "--to")
     for directory in directories:
         if not any((directory / name).exists() for name in ("rounds.jsonl", "results.json")):
@@ -68,9 +61,7 @@ def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None
 
 
 @contextmanager
-def tracked(
-    kind: Kind | None, directory: Path, hidden: bool = False
-) -> Iterator[Callable[[], None]]:
+def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callable[[], None]]:
     """Log the run inside this block to a tracker, from a side process.
 
     Yields a function that starts the process on its first call. Call it only after the run's first
@@ -115,8 +106,9 @@ def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -
 
 
 def _grouped(name: str) -> str:
-    group = "traffic" if name.endswith("_bytes") else _GROUPS.get(name)
-    return name if group is None else f"{group}/{name}"
+    """Trackers group metrics by prefix. TensorBoard expands the first two: accuracy and loss."""
+    group = "traffic/" if name.endswith("_bytes") else "replies/" if name in REPLY_KINDS else ""
+    return group + name
 
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
@@ -135,28 +127,22 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
 
 
 def _wait_for(directory: Path) -> WaitForEnd:
-    """Wait until a run has written its summary and cannot be resumed."""
     from comlad_server.checkpoint_files import checkpoint_path  # keeps the side process small
 
     is_stopped = False
 
-    def has_ended() -> bool:
-        nonlocal is_stopped
-        if (summary := read_summary(directory)) is None:
-            is_stopped = False
-            return False
-        if "stopped" not in summary or not checkpoint_path(directory, summary["rounds"]).exists():
-            return True
-        if not is_stopped:
-            reason = f"{summary['stopped']}, after {summary['rounds']} rounds"
-            print(f"{directory}: {reason}; waiting until it is resumed", flush=True)
-        is_stopped = True
-        return False
-
     def wait(seconds: float) -> bool:
-        if not has_ended():
-            time.sleep(seconds)
-        return has_ended()
+        nonlocal is_stopped
+        if (summary := read_summary(directory)) is not None:
+            rounds = summary["rounds"]
+            if "stopped" not in summary or not checkpoint_path(directory, rounds).exists():
+                return True
+            if not is_stopped:
+                reason = f"{summary['stopped']}, after {rounds} rounds"
+                print(f"{directory}: {reason}; waiting until it is resumed", flush=True)
+        is_stopped = summary is not None
+        time.sleep(seconds)
+        return False
 
     return wait
 
@@ -184,7 +170,6 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
 
 
 def check_installed(kind: Kind, option: str) -> None:
-    """Raise ConfigError if the tracker's package is not installed."""
     package = "tensorboardX" if kind == "tensorboard" else kind
     if find_spec(package) is None:
         message = f"{option} {kind} requires {package}; run pip install {package}"
@@ -197,24 +182,16 @@ def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]
 
 
 @contextmanager
-def _hidden(module: str) -> Iterator[None]:
-    """Make imports of the module fail, unless it is already imported."""
-    if module in sys.modules:
-        yield
-        return
-    sys.modules[module] = None  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        del sys.modules[module]
-
-
-@contextmanager
 def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
-    with _hidden("torch"):  # tensorboardX would spend 1.6 s and 219 MB on it for one type
+    # Make `import torch` fail; tensorboardX would spend 1.6 s and 219 MB on it for one type.
+    torch = sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
+    try:
         from tensorboardX import SummaryWriter
         from tensorboardX.proto.summary_pb2 import Summary
         from tensorboardX.summary import hparams
+    finally:
+        if torch is None:
+            del sys.modules["torch"]
 
     def log(rounds: int, values: dict[str, float]) -> None:
         time = run.started + values["seconds"]  # so "relative" time is training time

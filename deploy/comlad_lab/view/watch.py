@@ -1,23 +1,37 @@
-"""`comlad watch`: follow the status of a running server."""
+"""`comlad watch`: show the status of a running server as lines, or as a live table."""
 
 import asyncio
 import json
+import logging
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 import grpc
 import grpc.aio
 
-from comlad.config import WATCHER, check_address
+from comlad.config import EXPIRY_WARNING_S, WATCHER, check_address
 from comlad.errors import ComladError
-from comlad.runs import RunState, RunStatus
+from comlad.runs import (
+    RunState,
+    RunStatus,
+    describe_metrics,
+    device_table,
+    printable,
+    readable_bytes,
+)
 from comlad.v1 import watch_pb2 as pb
 from comlad_device.cli import key_directory
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
-from comlad_lab.view._status_text import Show, live_table, status_line
+from comlad_lab.text import describe_layers
+
+if TYPE_CHECKING:  # rich is optional
+    from rich.console import RenderableType
 
 _METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
 # STOPPED is not final: another server may resume the run.
@@ -26,23 +40,33 @@ _FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
 _ONCE_TIMEOUT_S, _ONCE_STATUS_S = 5.0, 120.0
 _LINE_INTERVAL_S = 2.0
 
+_STATE_COLORS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
+_CONNECTION_COLORS = {"online": "green", "late": "yellow", "offline": "red", "excluded": "red"}
+_FAULT_NAMES = {
+    "stranger": "rejected connections",
+    "cut_off": "closed connections",
+    "repeated": "extended rounds",
+}
+# The column groups of the device table.
+_COUNTS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
+_DETAILS: Final = ("reported", "claimed", "measured", "reason")
+# Lines reserved for the title, the headings and totals of the device table, and the cursor.
+_OTHER_LINES = 7
+
+# Called with each status, and with None when the connection is lost.
+Show = Callable[[RunStatus | None], None]
+
 
 class WatchError(ComladError):
     """The server is unreachable or rejects the watcher, or the watched run failed."""
 
 
-def watch(
-    server: str,
-    keys: Path | None = None,
-    *,
-    insecure: bool = False,
-    once: bool = False,
-    as_json: bool = False,
-) -> None:
+def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json: bool) -> None:
     """Show the status of a run until it ends; waits for a server that has not started yet."""
     check_address("the server address", server)
     keys = key_directory(server, keys, WATCHER, insecure=insecure)
-    with _display(as_json, once) as show:
+    is_live = not as_json and sys.stdout.isatty() and find_spec("rich")
+    with live_table(once) if is_live else nullcontext(line_printer(as_json)) as show:
         last = asyncio.run(_follow(server, keys, show, once=once))
     if last.state == RunState.FAILED and not once:
         raise WatchError(f"the run failed: {last.reason}")
@@ -90,28 +114,136 @@ def _read_status(response: pb.WatchResponse) -> RunStatus:
         raise WatchError(message, code="mismatch") from error
 
 
-def _display(as_json: bool, once: bool) -> AbstractContextManager[Show]:
-    if not as_json and sys.stdout.isatty() and find_spec("rich"):
-        return live_table(once)
-    return nullcontext(_print_json if as_json else LinePrinter().show)
+def line_printer(as_json: bool) -> Show:
+    """Print every status as JSON, or a line every two seconds and when the run's state changes."""
+    due, state = 0.0, None
 
-
-def _print_json(status: RunStatus | None) -> None:
-    if status is not None:
-        print(json.dumps(status.to_json()), flush=True)
-
-
-class LinePrinter:
-    """Print a status line when the run's state changes, and otherwise every two seconds."""
-
-    def __init__(self) -> None:
-        self._printed_s = -_LINE_INTERVAL_S
-        self._state: RunState | None = None
-
-    def show(self, status: RunStatus | None) -> None:
-        now = time.monotonic()
+    def show(status: RunStatus | None) -> None:
+        nonlocal due, state
         if status is None:  # the lost connection is already logged
-            self._state = None
-        elif status.state != self._state or now - self._printed_s >= _LINE_INTERVAL_S:
-            self._printed_s, self._state = now, status.state
-            print(status_line(status), flush=True)
+            state = None
+        elif as_json or status.state != state or time.monotonic() >= due:
+            due, state = time.monotonic() + _LINE_INTERVAL_S, status.state
+            print(json.dumps(status.to_json()) if as_json else status_line(status), flush=True)
+
+    return show
+
+
+def status_line(status: RunStatus) -> str:
+    """Summarize the run in one line, including stragglers and the device with the most faults."""
+    layer = "tcp" if "tcp" in status.bytes["up"] else "message"
+    up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
+    parts = [f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}"]
+    parts += [*_metrics(status), f"up {up}, down {down} ({layer})", _devices_text(status)]
+    if late := [str(device.device) for device in status.devices if device.late]:
+        parts.append(f"late: {_first(late, 10)}")
+    if stale := [each for each in status.devices if each.staleness]:
+        stale.sort(key=lambda each: -(each.staleness or 0))
+        texts = [f"device {e.device} by {e.staleness} (counted {e.counted:.0%})" for e in stale]
+        parts.append(f"stale: {_first(texts, 3)}")
+    if unused := [e for e in status.devices if e.counted is not None and e.staleness is None]:
+        texts = [f"device {each.device} (counted {each.counted:.0%})" for each in unused]
+        parts.append(f"no cached update: {_first(texts, 3)}")
+    parts += _caught_texts(status)
+    if faulty := [device for device in status.devices if device.reason and not device.caught]:
+        worst = max(faulty, key=lambda device: device.rejected + device.stray)
+        parts.append(f"most faults: device {worst.device}, {worst.reason}")
+    return "; ".join(filter(None, [*parts, _expiring_text(status), status.reason]))
+
+
+@contextmanager
+def live_table(once: bool) -> Iterator[Show]:
+    """Yield a function that redraws the table; with `once`, it lists all devices."""
+    from rich.console import Console
+    from rich.live import Live
+
+    console = Console()
+    last: RunStatus | None = None
+
+    def show(status: RunStatus | None) -> None:
+        nonlocal last
+        if status is None and last is not None:
+            status = last._replace(reason="lost the connection to the server; reconnecting")
+        if (last := status) is not None:
+            height = sys.maxsize if once else console.height
+            live.update(status_table(last, height, console.width), refresh=not once)
+
+    with Live(console=console, auto_refresh=False) as live, ExitStack() as stack:
+        # Route log messages through Live's sys.stderr, so that the next table does not erase them.
+        for handler in logging.getLogger().handlers:
+            if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stderr__:
+                stack.callback(handler.setStream, handler.stream)
+                handler.setStream(sys.stderr)
+        yield show
+
+
+def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
+    """A table of the run, its traffic and its devices that fits the terminal."""
+    from rich.console import Group
+    from rich.progress_bar import ProgressBar
+    from rich.table import Table
+    from rich.text import Text
+
+    head = Table.grid(padding=(0, 2))
+    head.add_row(
+        Text(status.name, style="bold"),
+        Text(status.state, style=_STATE_COLORS.get(status.state, "")),
+        ProgressBar(max(status.rounds, 1), status.closed_rounds, width=20),
+        Text(f"round {status.closed_rounds} of {status.rounds}"),
+        Text(_time_left(status)),
+    )
+    faults = [f"{name}: {n}" for kind, name in _FAULT_NAMES.items() if (n := status.faults[kind])]
+    lines = [
+        Text("   ".join(_metrics(status))),
+        *(Text(text, "yellow") for text in (_expiring_text(status), status.reason) if text),
+        *(Text(text, "red", no_wrap=True) for text in _caught_texts(status)),
+        Text(),
+        *(Text(f"{way:<6}{describe_layers(layers)}") for way, layers in status.bytes.items()),
+        Text(),
+        Text("; ".join([_devices_text(status), *faults])),
+    ]
+    limit = max(height - _OTHER_LINES - len(lines), 1)
+    table = device_table(status, _COUNTS + _DETAILS, limit=limit, width=width)
+    rows = Text("\n".join(table[2:]))
+    for connection, color in _CONNECTION_COLORS.items():
+        rows.highlight_words([f"  {connection}  "], color)
+    return Group(head, *lines, Text("\n".join(table[:2]), "dim"), rows)
+
+
+def _time_left(status: RunStatus) -> str:
+    if not status.rounds_per_second or status.state is not RunState.TRAINING:
+        return ""
+    seconds = (status.rounds - status.closed_rounds) / status.rounds_per_second
+    return f"{seconds:.0f} s left" if seconds < 100 else f"{seconds / 60:.0f} min left"
+
+
+def _metrics(status: RunStatus) -> list[str]:
+    """The metrics, speed and latest checkpoint, if the server has sent them."""
+    speed, saved = status.rounds_per_second, status.checkpoint_round
+    texts = [*map(printable, describe_metrics(status.metrics))]
+    texts += [] if speed is None else [f"{speed:.1f} rounds/s"]
+    return texts + ([] if saved is None else [f"checkpoint at round {saved}"])
+
+
+def _caught_texts(status: RunStatus) -> list[str]:
+    """One sentence for each of the first few excluded devices, and for the last rollback."""
+    texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
+    if len(texts) > 4:
+        texts[3:] = [f"{len(texts) - 3} more devices excluded"]
+    return [*texts, *map(printable, status.rollbacks[-1:])]
+
+
+def _devices_text(status: RunStatus) -> str:
+    return f"{status.connected} of {len(status.devices)} devices connected"
+
+
+def _expiring_text(status: RunStatus) -> str:
+    """The certificates that expire soon, earliest first; empty if there are none."""
+    soon = time.time() + EXPIRY_WARNING_S
+    ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
+    dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends]
+    return f"certificates expire: {_first(dates, 3)}" if dates else ""
+
+
+def _first(items: list[str], count: int) -> str:
+    return ", ".join(items[:count]) + f" and {len(items) - count} more" * (len(items) > count)

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 from cluster import DIGITS, summary_in, write_experiment_file
+from viewing import report as write_report
 
 from comlad.errors import ConfigError
 from comlad_lab.cli import main as comlad
-from comlad_lab.view.report import report as write_report
 
 Report = Callable[..., dict[str, Any]]
 

@@ -5,10 +5,10 @@ import pytest
 from expected_errors import raises
 from rich.console import Console
 from run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
+from viewing import watch
 
 from comlad.runs import RunStatus, device_table
-from comlad_lab.view._status_text import status_line, status_table
-from comlad_lab.view.watch import LinePrinter, watch
+from comlad_lab.view.watch import line_printer, status_line, status_table
 
 
 def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:
@@ -40,13 +40,13 @@ def test_says_why_a_run_is_waiting() -> None:
 def test_prints_a_line_for_each_new_state_but_not_for_each_round(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    printer = LinePrinter()
+    show = line_printer(as_json=False)
 
-    printer.show(status_after(3))
+    show(status_after(3))
     for number in range(5):
-        printer.show(status_after(3, round_event(number, 3)))
-    printer.show(None)
-    printer.show(status_after(3, {"event": "finished", "directory": "out"}))
+        show(status_after(3, round_event(number, 3)))
+    show(None)
+    show(status_after(3, {"event": "finished", "directory": "out"}))
 
     shown = capsys.readouterr().out.splitlines()
     assert [line.split(",")[0] for line in shown] == [
