@@ -32,7 +32,6 @@ _ARGUMENTS = "\n\nArgs:\n"
 
 
 def list_components(family: str | None, *, as_json: bool, markdown: bool) -> None:
-    """Print the components of one family, or of all families."""
     if markdown and (as_json or family):
         message = "--markdown prints all families; it cannot be combined with FAMILY or --json"
         raise ConfigError(message, key="--markdown", code="conflict")
@@ -41,13 +40,9 @@ def list_components(family: str | None, *, as_json: bool, markdown: bool) -> Non
     if markdown:
         print(algorithms_page(), end="")
         return
-    families = {
-        name: [*_describe_family(registry)]
-        for name, registry in REGISTRIES.items()
-        if family in (None, name)
-    }
-    if family in (None, "profiles"):
-        families["profiles"] = [*map(_describe_profile, PROFILES)]
+    described = {name: _describe_family(registry) for name, registry in REGISTRIES.items()}
+    described["profiles"] = map(_describe_profile, PROFILES)
+    families = {name: [*entries] for name, entries in described.items() if family in (None, name)}
     if as_json:
         print(json.dumps(families, indent=2))
         return
@@ -69,8 +64,7 @@ def algorithms_page() -> str:
         for family, registry in REGISTRIES.items()
     }
     page = Template(Path(__file__).with_name("algorithms.md.in").read_text("utf-8"))
-    tables = {"kappa_table": _kappa_table(AGGREGATORS), "error_table": _error_table(COMPRESSORS)}
-    return page.substitute(sections | tables)
+    return page.substitute(sections, kappa_table=_kappa_table(), error_table=_error_table())
 
 
 def parameter_meanings(component: type[Any]) -> dict[str, str]:
@@ -94,34 +88,25 @@ def _describe(registry: Registry[Any], kind: str) -> dict[str, Any]:
         component = registry.lookup(kind)
     except ConfigError as error:
         return {"kind": kind, "summary": str(error), "package": "broken", "parameters": {}}
-    doc = inspect.getdoc(component) or ""
-    return {
-        "kind": kind,
-        "summary": " ".join(doc.split("\n\n")[0].split()),
-        "package": component.__module__.partition(".")[0],
-        "parameters": {
-            field.name: {
-                "type": _type_name(get_type_hints(component)[field.name]),
-                "required": field.default is MISSING,
-                "default": None if field.default is MISSING else field.default,
-            }
-            for field in fields(component)
-        },
-    }
+    summary = " ".join((inspect.getdoc(component) or "").split("\n\n")[0].split())
+    package, hints = component.__module__.partition(".")[0], get_type_hints(component)
+    parameters = {x.name: _parameter(hints[x.name], x.default) for x in fields(component)}
+    return {"kind": kind, "summary": summary, "package": package, "parameters": parameters}
 
 
 def _describe_profile(name: str) -> dict[str, Any]:
     keys = PROFILES[name]._asdict()
     summary = f"A link for [network] profile. Source: {keys.pop('source')}."
-    parameters = {
-        key: {"type": type(value).__name__, "required": False, "default": value}
-        for key, value in keys.items()
-    }
+    parameters = {key: _parameter(type(value), value) for key, value in keys.items()}
     return {"kind": name, "summary": summary, "package": "comlad", "parameters": parameters}
 
 
+def _parameter(hint: Any, default: Any) -> dict[str, Any]:
+    value = None if default is MISSING else default
+    return {"type": _type_name(hint), "required": default is MISSING, "default": value}
+
+
 def _type_name(hint: Any) -> str:
-    """Format a type hint in Python syntax."""
     if get_origin(hint) is Union:  # Python prints a union with a Literal as Union[…]
         return " | ".join(map(_type_name, get_args(hint)))
     if hint is NoneType:
@@ -153,26 +138,24 @@ def _escape(text: str) -> str:
     return text.replace("|", r"\|").replace("<", r"\<")
 
 
-def _kappa_table(registry: Registry[Any]) -> str:
+def _kappa_table() -> str:
     """The robustness coefficient κ of every aggregator for which one is proven."""
     settings, rows = [(100, 20), (100, 30), (20, 4)], []
-    for kind in sorted(registry.builtin):
-        if any(field.default is MISSING for field in fields(registry.builtin[kind])):
-            continue
-        if isinstance(aggregator := registry.read({"kind": kind}), RobustAggregator):
+    for kind, component in sorted(REGISTRIES["aggregators"].builtin.items()):
+        has_defaults = all(field.default is not MISSING for field in fields(component))
+        if has_defaults and isinstance(aggregator := component(), RobustAggregator):
             kappas = [aggregator.kappa(n, f) for n, f in settings]
             if any(map(math.isfinite, kappas)):
                 rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
     return Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows).to_markdown()
 
 
-def _error_table(registry: Registry[Any]) -> str:
+def _error_table() -> str:
     """The error bounds δ and α and the payload size of each compressor."""
     dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []  # as the page states
-    for kind in sorted(registry.builtin):
-        names = {field.name for field in fields(registry.builtin[kind])}
-        table = {key: value for key, value in parameters.items() if key in names}
-        compressor = registry.read({"kind": kind, **table})
+    for kind, component in sorted(REGISTRIES["compressors"].builtin.items()):
+        table = {x.name: parameters[x.name] for x in fields(component) if x.name in parameters}
+        compressor = COMPRESSORS.read({"kind": kind, **table})
         if isinstance(compressor, HasErrorBounds):
             bounds = compressor.delta, compressor.alpha, compressor.payload_bits
             numbers = [bound(dimension) for bound in bounds]

@@ -50,6 +50,8 @@ from comlad_server.audit_files import (
     unchained,
 )
 
+History = Sequence[Participation]  # one entry per recorded round
+
 
 class VerificationError(ComladError):
     """A file of a run was modified, or its evidence does not support the record."""
@@ -84,10 +86,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
         yield from _check_findings(directory, prepared, participation, is_alike)
         yield from _check_rollbacks(participation)
         if rounds:
-            model = summary["model_sha256"]
-            yield _check_rounds(
-                directory, prepared, participation, rounds, model, is_alike=is_alike
-            )
+            yield _check_rounds(run, prepared, participation, rounds, is_alike)
 
 
 def _check_chain(file: Path) -> str:
@@ -130,7 +129,7 @@ def _digest(directory: Path, chain: str) -> str:
 
 
 def _check_findings(
-    directory: Path, prepared: Prepared, participation: Sequence[Participation], is_alike: bool
+    directory: Path, prepared: Prepared, participation: History, is_alike: bool
 ) -> Iterator[str]:
     assert prepared.experiment.audit is not None
     heterogeneous = (prepared.experiment.audit.heterogeneous or ()) if is_alike else None
@@ -155,20 +154,18 @@ def _check_findings(
                 _require(is_planned, f"the evidence has the wrong task: {sentence}")
             if not case.has_committed_states():  # the record lacks the state that the device sent
                 yield f"cannot be checked: {sentence}"
-                continue
-            is_wrong = bool(verifier.verify(case, scale).reason)
-            if not (is_wrong or is_alike):
+            elif verifier.verify(case, scale).reason:
+                yield f"confirmed: {sentence}"
+            else:
+                _require(not is_alike, f"not confirmed, because the update is correct: {sentence}")
                 yield f"cannot be checked without the server's CPU type and builds: {sentence}"
-                continue
-            _require(is_wrong, f"not confirmed, because the update is correct: {sentence}")
-            yield f"confirmed: {sentence}"
     for finding in written:  # from rounds after the checkpoint at which the run ended
         sentence = printable(finding.sentence)
         _require(finding.round >= len(participation), f"not in the record: {sentence}")
         yield f"after the last recorded round: {sentence}"
 
 
-def _check_rollbacks(participation: Sequence[Participation]) -> Iterator[str]:
+def _check_rollbacks(participation: History) -> Iterator[str]:
     """Check that each rollback returned to a round that was part of the model."""
     kept: list[int] = []
     for round, each in enumerate(participation):
@@ -182,9 +179,7 @@ def _check_rollbacks(participation: Sequence[Participation]) -> Iterator[str]:
         yield f"recorded: {sentence}"
 
 
-def _recorded_digests(
-    participation: Sequence[Participation], device: int, round: int
-) -> tuple[str, str] | None:
+def _recorded_digests(participation: History, device: int, round: int) -> tuple[str, str] | None:
     """The digests of a round's model and of a device's reply, if that is its latest reply."""
     for number, each in reversed([*enumerate(participation)]):
         assert each.audit is not None
@@ -195,7 +190,7 @@ def _recorded_digests(
     return None
 
 
-def _is_planned(case: Case, prepared: Prepared, earlier: Sequence[Participation]) -> bool:
+def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
     """Return True if the evidence has the task and mask that the seed and the record imply."""
     stated, coding = case.assignment, prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
@@ -220,13 +215,7 @@ def _is_planned(case: Case, prepared: Prepared, earlier: Sequence[Participation]
 
 
 def _check_rounds(
-    directory: Path,
-    prepared: Prepared,
-    participation: Sequence[Participation],
-    count: int,
-    model: str,
-    *,
-    is_alike: bool,
+    run: RunReader, prepared: Prepared, participation: History, count: int, is_alike: bool
 ) -> str:
     """Replay the whole run, since each model depends on the previous one."""
     assert prepared.experiment.audit is not None
@@ -244,18 +233,16 @@ def _check_rounds(
             _auditor(session).heterogeneous.update(range(prepared.method.device_count))
         drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
         text = "the stored updates reproduce all models bit for bit; "
-        replies, wrong = _replay_server(directory, session, participation, set(drawn))
+        replies, wrong = _replay_server(run.directory, session, participation, set(drawn))
         text += f"recomputed {replies:,} updates from {len(drawn):,} rounds: "
         text += f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
-    _require(model_sha256(session.state.model) == model, "the replay ends with a different model")
+    is_same = model_sha256(session.state.model) == run.ended()["model_sha256"]
+    _require(is_same, "the replay ends with a different model")
     return f"rounds: {text}"
 
 
 def _replay_server(
-    directory: Path,
-    session: Session,
-    participation: Sequence[Participation],
-    drawn: Collection[int],
+    directory: Path, session: Session, participation: History, drawn: Collection[int]
 ) -> tuple[int, int]:
     """Replay all rounds from stored updates; return the numbers of recomputed and wrong updates."""
     findings = [one for each in participation if each.audit for one in each.audit.findings]
