@@ -27,7 +27,6 @@ def main() -> None:
     torch.set_num_threads(1)
     study = read_study(study_file("byzfl"))
     results = complete_study(study, Path("out", study.name), RunOptions(jobs=1))
-    assert results is not None
     rows = []
     for variant in study.variants():
         _, aggregator, attack = labels = tuple(variant.labels.values())

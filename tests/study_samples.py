@@ -7,10 +7,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from comlad_lab.study import RunResult, Study, StudyResults, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study, run_studies
 from comlad_lab.study._workers import Submit, compute
 
-__all__ = ["AXES", "EXPERIMENT", "GATE", "made_up", "result", "study_of", "thread", "written"]
+__all__ = [
+    "AXES",
+    "EXPERIMENT",
+    "GATE",
+    "made_up",
+    "result",
+    "run_study",
+    "study_of",
+    "thread",
+    "written",
+]
 
 # Takes milliseconds.
 EXPERIMENT = """
@@ -67,6 +77,11 @@ def written(directory: Path, tables: str = "", name: str = "rules", **keys: Any)
 def study_of(directory: Path, tables: str = "", **keys: Any) -> Study:
     """The study that `written` writes."""
     return read_study(written(directory, tables, **keys))
+
+
+def run_study(path: Path, out: Path, dry_run: bool = False, **options: Any) -> None:
+    """`comlad study`, but its exceptions propagate."""
+    run_studies([path], out, dry_run, False, **dict.fromkeys(["jobs", "on", "shard"]) | options)
 
 
 def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:

@@ -1,18 +1,15 @@
 """The shared style of all figures. Requires matplotlib, from the `lab` extra."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from io import BytesIO
-from itertools import pairwise
 from pathlib import Path
 from textwrap import fill
 from typing import Any
 
 import matplotlib
-from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
 
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
@@ -40,14 +37,8 @@ _STYLE: Any = matplotlib.rc_params_from_file(
     Path(__file__).with_name("figures.mplstyle"), use_default_template=False
 )
 
-# The line width (in characters) and line height of a curve's label.
-_LABEL_WIDTH = 24
-_LINE_INCHES = 0.165
 # The character width and line height of a caption.
 _CHARACTER_INCHES, _CAPTION_INCHES = 0.066, 0.145
-
-# The last value, the label, the color and the line style of a curve.
-CurveEnd = tuple[float, str, str, Any]
 
 
 class StyledFigure(Figure):
@@ -85,36 +76,3 @@ def drawing(width: float, height: float) -> Iterator[StyledFigure]:
         figure = StyledFigure(figsize=(width, height))
         FigureCanvasAgg(figure)
         yield figure
-
-
-def label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
-    """Label curves to the right of the axes, near their ends and without overlaps."""
-    if not ends:
-        return
-    values, labels, colors, dashes = zip(*ends, strict=True)
-    texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
-    extent, lines = axes.get_window_extent(), max(text.count("\n") + 1 for text in texts)
-    inch = axes.figure.dpi / extent.width
-    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * lines
-    points = axes.transData.transform([(1.0, value) for value in values])
-    heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
-    for text, color, dash, y in zip(texts, colors, dashes, heights, strict=True):
-        style: dict[str, Any] = {"color": color, "transform": axes.transAxes, "clip_on": False}
-        x = 1 + (0.5 if show_dashes else 0.125) * inch
-        axes.text(x, y, text, va="center", fontweight="bold", **style)
-        if show_dashes:
-            sample = Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
-            axes.add_line(sample)
-
-
-def _spread(heights: Sequence[float], pitch: float) -> list[float]:
-    """Move heights apart until any two differ by at least `pitch`; none exceeds 1."""
-    order = sorted(range(len(heights)), key=lambda index: heights[index])
-    result = list(heights)
-    for below, above in pairwise(order):
-        result[above] = max(result[above], result[below] + pitch)
-    limit = 1.0
-    for index in reversed(order):
-        result[index] = min(result[index], limit)
-        limit = result[index] - pitch
-    return result

@@ -1,8 +1,6 @@
-"""Format numbers and run summaries as text."""
+"""Format run summaries as text."""
 
-import math
-from collections.abc import Callable, Iterable, Mapping
-from itertools import zip_longest
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,29 +11,10 @@ from comlad.runs import describe_audits, describe_metrics, printable, readable_b
 _MAX_RECALLS = 10
 _MAX_STRAGGLERS = 4
 
-# The label and the text of each line.
-Rows = Iterable[tuple[str, str]]
-
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
     devices = summary["experiment"]["devices"]
     return int(devices.get("per_round") or devices["count"])
-
-
-def with_error(mean: float, error: float) -> str:
-    """Format a mean to two significant digits of its error, such as "0.742 ± 0.022"."""
-    if not math.isfinite(mean):
-        return "not finite"
-    if not math.isfinite(error):
-        return f"{mean:.4g}"
-    largest = max(abs(mean), error)
-    exponent = math.floor(math.log10(largest)) if largest else 0
-    power = "" if -4 < exponent < 5 else f"e{exponent}"
-    if power:
-        mean, error = mean / 10.0**exponent, error / 10.0**exponent
-    digits = min(max(1 - math.floor(math.log10(error)), 0), 9) if error else 3
-    text = f"{mean:.{digits}f} ± {error:.{digits}f}"
-    return f"({text}){power}" if power else text
 
 
 def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) -> str:
@@ -48,28 +27,22 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
         lines.append(f"  {direction:<8}  {describe_layers(layers)}")
         if direction in summary.get("overhead", {}):
             lines.append(f"            {_describe_overhead(summary['overhead'][direction])}")
-    if unfinished := summary.get("unfinished"):
-        for direction, layers in unfinished["bytes"].items():
-            lines.append(f"  of which  {direction} in unfinished rounds: {describe_layers(layers)}")
-    lines += [
-        f"  faults    {describe_faults(summary['faults'])}",
-        f"  model     sha256 {summary['model_sha256']}",
-    ]
-    if directory is None:
-        return "\n".join(lines)
-    lines.append(f"  results   {directory}")
-    if (page := directory / "page.html").exists():
-        lines.append(f"  dashboard {page}")
+    for direction, layers in summary.get("unfinished", {}).get("bytes", {}).items():
+        lines.append(f"  of which  {direction} in unfinished rounds: {describe_layers(layers)}")
+    lines.append(f"  faults    {describe_faults(summary['faults'])}")
+    lines.append(f"  model     sha256 {summary['model_sha256']}")
+    if directory is not None:
+        lines.append(f"  results   {directory}")
+        if (page := directory / "page.html").exists():
+            lines.append(f"  dashboard {page}")
     return "\n".join(lines)
 
 
 def describe_outcome(summary: Mapping[str, Any]) -> str:
     """Format the rounds, metrics, incidents and warnings of summary.json."""
-    transport = f", {summary['transport']}" if "transport" in summary else ""
-    lines = [
-        f"{summary['experiment']['name']}: {summary['rounds']} rounds in "
-        f"{summary['wall_seconds']:.1f} s, engine {summary['engine']}{transport}",
-    ]
+    name, rounds = summary["experiment"]["name"], summary["rounds"]
+    engine = summary["engine"] + (f", {summary['transport']}" if "transport" in summary else "")
+    lines = [f"{name}: {rounds} rounds in {summary['wall_seconds']:.1f} s, engine {engine}"]
     if "simulated_seconds" in summary:
         lines.append(f"  time      {summary['simulated_seconds']:,.2f} s, simulated from [network]")
     if "loss" in summary:
@@ -85,105 +58,74 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     lines += describe_scores(metrics | {"held_out_loss": None}, summary.get("recall", {}))
     if isinstance(limit := summary["experiment"]["evaluation"]["samples"], int):
         lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
-    for key, describe in _SECTIONS.items():
-        for label, text in describe(summary) if summary.get(key) else ():
-            lines.append(f"  {label:9} {text}")
+    for label, texts in _optional_sections(summary):
+        lines += [f"  {'' if row else label:9} {text}" for row, text in enumerate(texts)]
     return "\n".join(lines)
 
 
-def _hosts(summary: Mapping[str, Any]) -> Rows:
-    builds = summary["unlike"]
+def _optional_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
+    """The label and the lines of each optional entry of summary.json."""
+    if sites := summary.get("sites"):
+        when = "" if sites["rounds"] == summary["rounds"] else f" after {sites['rounds']} rounds"
+        yield "sites", [", ".join(map(printable, describe_metrics(sites["metrics"]))) + when]
+    if best := summary.get("best"):
+        yield "best", ["{metric} {value:.6g} after {rounds} rounds; saved in best/".format(**best)]
+    if summary.get("stopped_early"):
+        patience = summary["experiment"]["evaluation"]["patience"]
+        yield "stopped", [f"early: no better model in {patience} evaluations"]
+    if final := summary.get("final_model"):
+        text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
+        missing = f"; not confirmed: {write_ids(final['missing'])}" if final["missing"] else ""
+        yield "sent", [text + missing]
+    yield from (("weights", [text]) for text in summary.get("weights", {}).get("warnings", ()))
+    if skipped := summary.get("skipped"):
+        yield "skipped", ["{rounds} rounds without a step; last reason: {last}".format(**skipped)]
+    if failed := summary.get("decode_failed"):
+        yield "decoding", [f"failed in {failed} rounds"]
+    yield "staleness", _staleness(summary.get("staleness", {}))
+    yield "budget", _budget(summary)
+    yield "audits", map(printable, describe_audits(summary)) if summary.get("audit") else ()
+    yield "privacy", describe_guarantee(summary["privacy"]) if summary.get("privacy") else ()
+    yield from (("hosts", [text]) for text in _hosts(summary.get("unlike", {})))
+    if parts := summary.get("network", {}).get("round_seconds"):
+        yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
+    if lost := summary.get("lost_states"):
+        yield "restart", [f"{len(lost)} of the devices lost their estimator state"]
+    yield "stopped", [summary["stopped"]] if summary.get("stopped") else ()
+    yield from (("warning", [text]) for text in summary.get("warnings", ()))
+
+
+def _hosts(builds: Mapping[str, str]) -> Iterator[str]:
     for build in dict.fromkeys(builds.values()):
         ids = sorted(int(device) for device in builds if builds[device] == build)
         who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
-        text = f"floating-point results differ from the server's ({printable(build)})"
-        yield "hosts", f"{who}: {text}"
+        yield f"{who}: floating-point results differ from the server's ({printable(build)})"
 
 
-def _privacy(summary: Mapping[str, Any]) -> Rows:
-    return zip_longest(["privacy"], describe_guarantee(summary["privacy"]), fillvalue="")
-
-
-def _audits(summary: Mapping[str, Any]) -> Rows:
-    return zip_longest(["audits"], map(printable, describe_audits(summary)), fillvalue="")
-
-
-def _network(summary: Mapping[str, Any]) -> Rows:
-    if parts := summary["network"].get("round_seconds"):
-        yield "round", ", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())
-
-
-def _staleness(summary: Mapping[str, Any]) -> Rows:
+def _staleness(devices: Mapping[str, Any]) -> Iterator[str]:
     """The devices that counted least or were stalest, and the range of the others."""
-    ranked = sorted(
-        summary["staleness"].items(), key=lambda e: (e[1]["counted"], -(e[1]["mean"] or 0))
-    )
+    ranked = sorted(devices.items(), key=lambda each: (each[1]["counted"], -(each[1]["mean"] or 0)))
     late = [(i, each) for i, each in ranked if each["counted"] < 1 or each["mean"]]
-    lines = [
-        f"device {i} counted in {each['counted']:.0%} of the rounds"
-        + ("" if each["mean"] is None else f", with a mean staleness of {each['mean']:.1f}")
-        for i, each in late[:_MAX_STRAGGLERS]
-    ]
-    if others := [each for _, each in late[len(lines) :]]:
+    for device, each in late[:_MAX_STRAGGLERS]:
+        text = "" if each["mean"] is None else f", with a mean staleness of {each['mean']:.1f}"
+        yield f"device {device} counted in {each['counted']:.0%} of the rounds{text}"
+    if others := [each for _, each in late[_MAX_STRAGGLERS:]]:
         counted, mean = others[0]["counted"], max(each["mean"] or 0 for each in others)
-        text = f"counted in at least {counted:.0%}, with a mean staleness of at most {mean:.1f}"
-        lines.append(f"the others {text}")
+        text = f"with a mean staleness of at most {mean:.1f}"
+        yield f"the others counted in at least {counted:.0%}, {text}"
     elif len(ranked) > len(late):
-        lines.append(f"{'the others' if late else 'all devices'} were on time in every round")
-    return zip_longest(["staleness"], lines, fillvalue="")
+        yield f"{'the others' if late else 'all devices'} were on time in every round"
 
 
-def _budget(summary: Mapping[str, Any]) -> Rows:
+def _budget(summary: Mapping[str, Any]) -> Iterator[str]:
     """The devices whose local steps the time budget cut short, the slowest first."""
-    slow = [(i, claim) for i, claim in summary["claimed"].items() if "cut_short" in claim]
+    slow = [(i, claim) for i, claim in summary.get("claimed", {}).items() if "cut_short" in claim]
     slow.sort(key=lambda each: each[1]["mean_steps"])
-    for row, (device, claim) in enumerate(slow[:_MAX_STRAGGLERS]):
+    for i, claim in slow[:_MAX_STRAGGLERS]:
         steps = f"{claim['mean_steps']:.1f} of {summary['experiment']['local']['steps']} steps"
-        text = f"device {device} stopped early in {claim['cut_short']} replies, after {steps}"
-        yield "" if row else "budget", f"{text} on average"
+        yield f"device {i} stopped early in {claim['cut_short']} replies, after {steps} on average"
     if others := sorted(int(device) for device, _ in slow[_MAX_STRAGGLERS:]):
-        yield "", f"devices that also stopped early: {write_ids(others)}"
-
-
-def _sites(summary: Mapping[str, Any]) -> Rows:
-    sites = summary["sites"]
-    when = "" if sites["rounds"] == summary["rounds"] else f" after {sites['rounds']} rounds"
-    yield "sites", ", ".join(map(printable, describe_metrics(sites["metrics"]))) + when
-
-
-def _final_model(summary: Mapping[str, Any]) -> Rows:
-    final = summary["final_model"]
-    text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
-    yield "sent", text + f"; not confirmed: {write_ids(final['missing'])}" * bool(final["missing"])
-
-
-_BEST = "{metric} {value:.6g} after {rounds} rounds; saved in best/"
-_EARLY = "early: no better model in {patience} evaluations"
-_SKIPPED = "{rounds} rounds without a step; last reason: {last}"
-
-# The optional entries of summary.json in printing order, and the function that describes each.
-_SECTIONS: dict[str, Callable[[Mapping[str, Any]], Rows]] = {
-    "sites": _sites,
-    "best": lambda summary: [("best", _BEST.format(**summary["best"]))],
-    "stopped_early": lambda summary: [
-        ("stopped", _EARLY.format(**summary["experiment"]["evaluation"]))
-    ],
-    "final_model": _final_model,
-    "weights": lambda summary: [("weights", text) for text in summary["weights"]["warnings"]],
-    "skipped": lambda summary: [("skipped", _SKIPPED.format(**summary["skipped"]))],
-    "decode_failed": lambda summary: [("decoding", f"failed in {summary['decode_failed']} rounds")],
-    "staleness": _staleness,
-    "claimed": _budget,
-    "audit": _audits,
-    "privacy": _privacy,
-    "unlike": _hosts,
-    "network": _network,
-    "lost_states": lambda summary: [
-        ("restart", f"{len(summary['lost_states'])} of the devices lost their estimator state")
-    ],
-    "stopped": lambda summary: [("stopped", summary["stopped"])],
-    "warnings": lambda summary: [("warning", text) for text in summary["warnings"]],
-}
+        yield f"devices that also stopped early: {write_ids(others)}"
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:

@@ -1,11 +1,10 @@
-import math
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from comlad.runs import FAULTS, readable_bytes
-from comlad_lab.text import describe_faults, describe_summary, with_error
+from comlad_lab.text import describe_faults, describe_summary
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "evaluation": {"samples": "all"}},
@@ -67,24 +66,6 @@ def test_explains_the_bytes_between_two_layers() -> None:
 )
 def test_writes_bytes_with_three_digits(count: int, text: str) -> None:
     assert readable_bytes(count) == text
-
-
-@pytest.mark.parametrize(
-    ("mean", "error", "text"),
-    [
-        (0.74213, 0.0219, "0.742 ± 0.022"),
-        (1.00003, 1e-5, "1.000030 ± 0.000010"),
-        (1234.5, 67.8, "1234 ± 68"),
-        (2e9, 1e9, "(2.0 ± 1.0)e9"),
-        (3.14159e-7, 2e-9, "(3.142 ± 0.020)e-7"),
-        (0.5, 0.0, "0.500 ± 0.000"),
-        (0.0, 0.0, "0.000 ± 0.000"),
-        (0.12345678, math.nan, "0.1235"),
-        (math.inf, 1.0, "not finite"),
-    ],
-)
-def test_rounds_a_mean_to_its_error(mean: float, error: float, text: str) -> None:
-    assert with_error(mean, error) == text
 
 
 @pytest.mark.parametrize("kind", FAULTS)

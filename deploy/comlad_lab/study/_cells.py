@@ -8,7 +8,7 @@ from itertools import product
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import is_reference, require
+from comlad.config import require
 from comlad.runs import BYTE_UNITS, SITE_PREFIX
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Axis, TableOptions
@@ -70,6 +70,16 @@ class NumberFormat:
         return text + self.unit
 
 
+def with_error(mean: float, error: float) -> str:
+    """Format a mean to two significant digits of its error, such as "0.742 ± 0.022"."""
+    if not (math.isfinite(mean) and math.isfinite(error)):
+        return f"{mean:.4g}" if math.isfinite(mean) else "not finite"
+    exponent = _exponent(max(abs(mean), error))
+    has_exponent = not -4 < exponent < 5
+    decimals = 1 - _exponent(error / 10.0**exponent if has_exponent else error) if error else 3
+    return NumberFormat(min(max(decimals, 0), 9), has_exponent=has_exponent)(mean, error)
+
+
 class Cells:
     """The cells of one `[table]` of a study."""
 
@@ -80,8 +90,7 @@ class Cells:
         if len(self.values) > 1 and results.metrics and "accuracy" not in results.metrics:
             self.values = [value for value in self.values if value != "accuracy"]
         for value in self.values:
-            if not is_reference(value):
-                results.check_value("[table] value", value)
+            results.check_value("[table] value", value)
         if options.target is not None:
             first = self.values[0]
             known = not results.metrics or first in results.metrics
@@ -89,18 +98,16 @@ class Cells:
             require(known, "[table] value", first, "must be a metric", hint, code="conflict")
         self.at: Axis = options.at or ("rounds" if options.target is None else "bytes")
         # Runs are compared at the last round, byte count or time that all of them reach.
-        ends = (
-            x.axis(self.at)[-1] - x.added_rounds * (self.at == "rounds") for x in results.finished
-        )
+        in_rounds = self.at == "rounds"
+        ends = (run.axis(self.at)[-1] - run.added_rounds * in_rounds for run in results.finished)
         self.limit = min(ends, default=0.0)
         self.target = self._common_target() if options.target == "common" else options.target
         self.rows, self.across = self._axes()
-        self.columns = self.values
-        if self.across is not None:
-            self.columns = list(results.study.axes[self.across])
+        axes = results.study.axes
+        self.columns = self.values if self.across is None else list(axes[self.across])
         self.table = {
             row: {column: self._cell(row, column) for column in self.columns}
-            for row in product(*(results.study.axes[axis] for axis in self.rows))
+            for row in product(*(axes[axis] for axis in self.rows))
         }
         for column in self.columns:
             self._mark_best(column)
@@ -162,25 +169,32 @@ class Cells:
         return [axis for axis in axes if axis != across], across
 
     def _cell(self, row: tuple[str, ...], column: str) -> Cell:
-        labels = dict(zip(self.rows, row, strict=True))
-        if self.across is not None:
-            labels[self.across] = column
-        axes, worst = list(self.results.study.axes), self.options.worst
-        by_worst: dict[str, list[Cell]] = {}
-        for variant, runs in self.results.runs.items():
-            if any(labels.get(a, x) != x for a, x in zip(axes, variant, strict=True)):
-                continue
-            failure = next((run.failure for run in runs if run.failure), None)
-            value, offsets = self.value_of(column), np.zeros(len(runs))
-            if self.options.relative_to is not None and value in self.results.metrics:
-                offsets = self.results.targets(variant, value, self.options.relative_to)
-            values = np.array([*map(self.measure, runs, [value] * len(runs), offsets)])
-            label = "" if worst is None else variant[axes.index(worst)]
-            by_worst.setdefault(label, []).append(Cell(values, failure=failure))
-        cells = [replace(_mean(own), worst=label) for label, own in by_worst.items()]
+        """The mean per seed over the variants of a cell, for the worst label of `worst`."""
+        results, value, options = self.results, self.value_of(column), self.options
+        wanted = dict(zip([*self.rows, self.across], [*row, column], strict=True))
+        by_worst: dict[str, list[tuple[str, ...]]] = {}
+        for variant in results.runs:
+            labels = dict(zip(results.study.axes, variant, strict=True))
+            if all(wanted.get(axis, label) == label for axis, label in labels.items()):
+                by_worst.setdefault(labels.get(options.worst or "", ""), []).append(variant)
+        cells = []
+        for label, variants in by_worst.items():
+            values = np.mean([self._measure_seeds(variant, value) for variant in variants], axis=0)
+            failures = (run.failure for variant in variants for run in results.runs[variant])
+            cells.append(Cell(values, worst=label, failure=next(filter(None, failures), None)))
         sign = -1 if self.largest_is_best(column) else 1
         # A failed variant counts as the worst.
         return max(cells, key=lambda cell: math.inf if math.isnan(cell.mean) else sign * cell.mean)
+
+    def _measure_seeds(self, variant: tuple[str, ...], value: str) -> list[float]:
+        runs, reference = self.results.runs[variant], self.options.relative_to
+        if reference is None or value not in self.results.metrics:
+            return [self.measure(run, value) for run in runs]
+        # The target is relative to the last fifth of the run with the reference label.
+        pairs = zip(variant, self.results.study.axes.values(), strict=True)
+        bases = self.results.runs[tuple(reference if reference in axis else x for x, axis in pairs)]
+        offsets = (measure(lambda run: run.values(value, 0.8).mean(), base) for base in bases)
+        return [self.measure(run, value, x) for run, x in zip(runs, offsets, strict=True)]
 
     def measure(self, run: RunResult, value: str, target_offset: float = 0.0) -> float:
         """A value of one run, as the table shows it; NaN if the run failed."""
@@ -199,25 +213,17 @@ class Cells:
         return run.value(value, self.at, self.limit)
 
     def _mark_best(self, column: str) -> None:
-        table = self.table
-        means = [row[column].mean for row in table.values()]
-        finished = [row for row in table if math.isfinite(table[row][column].mean)]
+        finished = [row for row in self.table.values() if math.isfinite(row[column].mean)]
+        means = [row[column].mean for row in self.table.values()]
         if not finished or np.allclose(means, means[0], rtol=1e-9, atol=0):  # all are tied
             return
         choose = max if self.largest_is_best(column) else min
-        best = table[choose(finished, key=lambda row: table[row][column].mean)][column]
+        best = choose((row[column] for row in finished), key=lambda cell: cell.mean)
         for row in finished:
-            cell = table[row][column]
-            if math.isclose(cell.mean, best.mean):
-                table[row][column] = replace(cell, is_best=True)
+            if math.isclose((cell := row[column]).mean, best.mean):
+                row[column] = replace(cell, is_best=True)
             elif len(cell.values) >= TESTED_SEEDS and not differ(cell, best):
-                table[row][column] = replace(cell, is_within_noise=True)
-
-
-def _mean(cells: Sequence[Cell]) -> Cell:
-    """The mean of several cells, per seed."""
-    failure = next((cell.failure for cell in cells if cell.failure), None)
-    return Cell(np.mean([cell.values for cell in cells], axis=0), failure=failure)
+                row[column] = replace(cell, is_within_noise=True)
 
 
 def differ(a: Cell, b: Cell) -> bool:

@@ -9,10 +9,9 @@ from numpy.typing import NDArray
 
 from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
-from comlad_lab.study._cells import Cell
+from comlad_lab.study._cells import Cell, with_error
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import with_nulls
-from comlad_lab.text import with_error
 
 # For a claim with more comparisons, only the decisive ones are shown.
 _MAX_SHOWN = 3
@@ -73,14 +72,12 @@ class Claim:
     @property
     def measured(self) -> str:
         """The comparisons as text; only the decisive ones if there are many."""
-        shown, more = self.comparisons, ""
-        if len(shown) > _MAX_SHOWN:
-            failing = [comparison for comparison in shown if not comparison.holds]
-            closest = min(shown, key=lambda comparison: comparison.limit - comparison.mean)
-            which = f"{len(failing)} failing" if failing else "the closest"
-            more = f" ({which} of {len(shown)} comparisons)"
-            shown = tuple(failing or [closest])
-        return "; ".join(map(str, shown)) + more
+        if (count := len(self.comparisons)) <= _MAX_SHOWN:
+            return "; ".join(map(str, self.comparisons))
+        if failing := [str(each) for each in self.comparisons if not each.holds]:
+            return f"{'; '.join(failing)} ({len(failing)} failing of {count} comparisons)"
+        closest = min(self.comparisons, key=lambda each: each.limit - each.mean)
+        return f"{closest} (the closest of {count} comparisons)"
 
     @property
     def reasons(self) -> list[str]:
@@ -102,7 +99,6 @@ class Claim:
 
 
 def judge(results: StudyResults) -> list[Claim]:
-    """Evaluate the claims of the study, if it has any."""
     if (function := results.study.claims) is None:
         return []
     claims = _claims(function, results)

@@ -18,7 +18,7 @@ from comlad_lab.study._file import Study, Tables, find_study, read_study
 from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult, read_run
-from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
 from comlad_lab.study._tuning import Choices
 
@@ -60,8 +60,7 @@ class Changes:
     def command(self, path: Path) -> str:
         """The equivalent command line."""
         words = [word for assignment in self.assignments for word in ("--set", assignment)]
-        if self.seeds is not None:
-            words += ["--seeds", str(self.seeds)]
+        words += ["--seeds", str(self.seeds)] if self.seeds else []
         words += ["--engine", self.engine] if self.engine else []
         return shlex.join(["comlad", "study", path.name, *words])
 
@@ -71,108 +70,84 @@ def run_studies(
 ) -> None:
     """Run study files, or compare runs if all paths are directories."""
     if all(path.is_dir() for path in paths):
-        tabulate_runs(paths, out or Path("out", "comparison"), as_json, settings["pdf"])
+        compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
         return
     options = RunOptions(settings.pop("jobs"), settings.pop("on"), settings.pop("shard"))
     changes = Changes(**settings)
-    for path in paths:
-        own = out / path.stem if out is not None and len(paths) > 1 else out
-        run_study(find_study(path), changes, options, out=own, dry_run=dry_run, as_json=as_json)
-
-
-def run_study(
-    path: Path,
-    changes: Changes,
-    options: RunOptions,
-    *,
-    out: Path | None = None,
-    dry_run: bool = False,
-    as_json: bool = False,
-) -> None:
-    """Compute the missing runs of a study file, then write and print the results."""
-    study = changes.read_checked(path)
-    out = out or Path("out", study.name)
-    if dry_run:
-        Runner(study if study.tune is None else study.tuning(), out, options).describe()
-        if study.search is not None:
-            print("the runs of [search] are not listed because each depends on earlier results")
-    elif results := finish_study(study, options, out, as_json, changes.command(path)):
-        for warning in results.warnings():
-            logger.warning("%s", warning)
+    for path in map(find_study, paths):
+        study = changes.read_checked(path)
+        own = out / path.stem if out and len(paths) > 1 else out or Path("out", study.name)
+        if dry_run:
+            Runner(study if study.tune is None else study.tuning(), own, options).describe()
+            if study.search is not None:
+                print("the runs of [search] are not listed because each depends on earlier results")
+            continue
+        try:
+            finish_study(study, options, own, as_json, changes.command(path)).log_warnings()
+        except UnfinishedShardsError:
+            print("other shards have not finished yet; the last one to finish writes the results")
+            if study.tune is not None:
+                fix = "start all shards again to run it with the tuned values"
+                print(f"this study uses [tune]: {fix}")
 
 
 def finish_study(
     study: Study, options: RunOptions, out: Path, as_json: bool, command: str
-) -> StudyResults | None:
-    """Complete a study, then write and print its results; None if other shards are unfinished."""
-    results = complete_study(study, out, replace(options, hidden=options.hidden or as_json))
-    if results is not None:
-        _warn_of_dropped_runs(report := Report(results, command), out)
-        _finish(report, out, as_json)
-        return results
-    print("other shards have not finished yet; the last one to finish writes the results")
-    if study.tune is not None:
-        print("this study uses [tune]: start all shards again to run it with the tuned values")
-    return None
+) -> StudyResults:
+    """Complete a study, then write and print its results."""
+    report = Report(complete_study(study, out, replace(options, hidden=as_json)), command)
+    _warn_of_dropped_runs(report, out)
+    _finish(report, out, as_json)
+    return report.results
 
 
-def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults | None:
-    """Compute the missing runs of a study; None if other shards are unfinished."""
+def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:
+    """Compute the missing runs of a study, including those of [tune] and [search]."""
     grid, trials = None, list[Trial]()
     if study.tune is not None:
-        if (grid := Runner(study.tuning(), out, options).run()) is None:
-            return None
+        grid = Runner(study.tuning(), out, options).run()
         study = study.with_choice(Choices(grid).labels())
     if study.search is not None:
         study, trials = with_strongest_attacks(study, out, options)
     results = Runner(study, out, options).run(warn=grid is None)
-    return None if results is None else StudyResults(study, results.runs, grid, trials)
+    return replace(results, tuning=grid, trials=trials)
 
 
-def tabulate_runs(
-    paths: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False
-) -> None:
+def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False) -> None:
     """Write and print a table that compares the output directories of `comlad run`.
 
     Runs that differ only in their seed share a row. A second run with the same seed, for example
     on different device data, gets its own row.
     """
     groups: dict[str, dict[int, RunResult]] = {}
-    names: dict[str, tuple[str, Path]] = {}
-    conditions: dict[str, Tables] = {}  # for the captions of the figures
-    found_runs = {directory: read_run(directory) for directory in paths}
+    firsts: dict[str, tuple[Path, Tables]] = {}  # the first run of each group
+    found_runs = {directory: read_run(directory) for directory in runs}
     starts = {(each.get("start_from"), each["seed"]) for each, _ in found_runs.values()}
     seeds_of_start = Counter(start for start, _ in starts)
     for directory, (experiment, result) in found_runs.items():
-        seed, name = experiment.pop("seed"), experiment["name"]
+        seed = experiment.pop("seed")
         # Each seed may start from its own model, such as out/clean-0.
         if (start := experiment.get("start_from")) and seeds_of_start[start] == 1:
             experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
         key = json.dumps(experiment, sort_keys=True)
         while seed in groups.get(key, {}):
             key += " again"
-        names.setdefault(key, (name, directory))
-        conditions[key] = {x: experiment.get(x, {}) for x in ("problem", "devices", "attack")}
+        firsts.setdefault(key, (directory, experiment))
         groups.setdefault(key, {})[seed] = result
-    shared = Counter(name for name, _ in names.values())
-    labels = {key: str(of) if shared[name] > 1 else name for key, (name, of) in names.items()}
-    seeds = {labels[key]: tuple(sorted(runs)) for key, runs in groups.items()}
+    names = Counter(x["name"] for _, x in firsts.values())
+    labels = {k: str(of) if names[x["name"]] > 1 else x["name"] for k, (of, x) in firsts.items()}
+    seeds = {labels[key]: tuple(sorted(own)) for key, own in groups.items()}
     if len(set(seeds.values())) > 1:
         found = "; ".join(f"{name}: {', '.join(map(str, own))}" for name, own in seeds.items())
         message = f"all experiments must have been run with the same seeds, but found {found}"
         raise ConfigError(message, key="seeds", code="mismatch")
-    study = Study(
-        name=out.name,
-        experiment={"rounds": experiment["rounds"]},
-        directory=Path(),
-        axes={"experiment": {label: conditions[key] for key, label in labels.items()}},
-        seeds=next(iter(seeds.values())),
-        pdf=pdf,
-    )
-    runs: dict[tuple[str, ...], list[RunResult]] = {
-        (labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()
-    }
-    _finish(Report(StudyResults(study, runs)), out, as_json)
+    shown = "problem", "devices", "attack"  # in the captions of the figures
+    axis = {labels[key]: {x: own.get(x, {}) for x in shown} for key, (_, own) in firsts.items()}
+    tables, shared_seeds = {"rounds": experiment["rounds"]}, next(iter(seeds.values()))
+    study = Study(out.name, tables, Path(), {"experiment": axis}, shared_seeds, pdf=pdf)
+    results: dict[tuple[str, ...], list[RunResult]]
+    results = {(labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()}
+    _finish(Report(StudyResults(study, results)), out, as_json)
 
 
 def _warn_of_dropped_runs(report: Report, out: Path) -> None:

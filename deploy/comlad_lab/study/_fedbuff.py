@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 
 from comlad.aggregation import Context, UsesTrustedDevice
 from comlad.coding import DecodableCoding
-from comlad.config import error_context, invalid, read_fields, require
+from comlad.config import PositiveInt, Validated, error_context, invalid, read_fields
 from comlad.datasets import weights_by_samples
 from comlad.engine import (
     DeviceState,
@@ -45,7 +45,7 @@ FEDBUFF_WARNING = (
 
 
 @dataclass(frozen=True, slots=True)
-class FedBuff:
+class FedBuff(Validated):
     """The key `fedbuff` of a study's experiment. A round is one step of the server.
 
     Args:
@@ -53,13 +53,8 @@ class FedBuff:
         staleness_exponent: An update is divided by 1 + τ to this power; 0 disables the scaling.
     """
 
-    buffer: int = 10
-    staleness_exponent: float = 0.5
-
-    def __post_init__(self) -> None:
-        require(self.buffer >= 1, "buffer", self.buffer, "must be at least 1")
-        exponent = self.staleness_exponent
-        require(0 <= exponent <= 10, "staleness_exponent", exponent, "must be between 0 and 10")
+    buffer: PositiveInt = 10
+    staleness_exponent: Annotated[float, lambda x: 0 <= x <= 10, "must be between 0 and 10"] = 0.5
 
     def tolerated(self, experiment: Experiment) -> int:
         """F for the aggregator: that of the run, but less than half of the buffer."""

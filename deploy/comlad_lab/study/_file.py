@@ -64,22 +64,17 @@ class _Settings:
 
 @dataclass(frozen=True)
 class Study(_Settings):
-    """A sweep of an experiment over named axes and seeds.
-
-    Args:
-        directory: The base directory for relative paths in the experiment.
-        axes: The overrides of the experiment, by axis and label.
-        chosen: The label and overrides that `tune` and `search` chose for each variant.
-    """
+    """A sweep of an experiment over named axes and seeds."""
 
     name: str
     experiment: Tables
-    directory: Path
-    axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)
+    directory: Path  # the base of relative paths in the experiment
+    axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)  # overrides by label
     seeds: tuple[int, ...] = (0, 1, 2)
     tables: tuple[TableOptions, ...] = (TableOptions(),)
     tune: Tuning | None = None
     search: Search | None = None
+    # The label and overrides that `tune` and `search` chose for each variant.
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -186,10 +181,7 @@ def find_study(path: Path) -> Path:
 
 
 def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
-    """Read a study from a file, or from tables whose paths are relative to the current directory.
-
-    `assignments` are `table.key=value` strings from --set that change the experiment.
-    """
+    """Read a study from a file, or from tables with paths relative to the current directory."""
     path = source if isinstance(source, Path) else Path("study")
     written = read_toml(source) if isinstance(source, Path) else source
     tables, directory = _with_base(written, path.parent.absolute(), "from")
@@ -210,9 +202,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
             hint = _FILE_HINT.format(file)
             raise invalid("experiment", file, "must be a table", hint, code="wrong-type")
         keys = read_fields(_Keys, own, _TABLES)
-        experiment, experiment_directory = _with_base(
-            _table(tables, "experiment"), directory, "[experiment] from"
-        )
+        experiment, base = _with_base(_table(tables, "experiment"), directory, "[experiment] from")
         if "network" in tables:
             experiment = _changed(experiment, {"network": _table(tables, "network")})
         experiment = with_kept_tolerance(experiment, with_assignments(experiment, assignments))
@@ -239,14 +229,13 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
         if keys.claims is not None:
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
             settings |= load_references({"claims": claims}, directory)
-        return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
+        return Study(experiment=experiment, directory=base, axes=axes, **settings)
 
 
 def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
     """Merge the tables into the file named by `from`; also return the base for relative paths."""
     changes = dict(tables)
-    source = changes.pop("from", None)
-    if source is None:
+    if (source := changes.pop("from", None)) is None:
         return changes, directory
     require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
     path = directory / source
@@ -256,7 +245,6 @@ def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any
 
 
 def _table_options(table: Tables, directory: Path) -> TableOptions:
-    """Read a [table] and load the functions that it names."""
     with error_context("[table]"):
         table = load_references(table, directory)
         if isinstance(values := table.get("value"), list):
@@ -286,10 +274,9 @@ def _labels(axis: str, labels: Any) -> Mapping[str, Tables]:
         if not isinstance(change, dict):
             message = f"{place} must be a table of overrides, such as {{ coding.load = 3 }}"
             raise ConfigError(message, key=f"axis.{axis}", code="wrong-type")
-        for key in ("seed", "name"):
-            if key in change:
-                message = f"{place} cannot set {key}: the study sets it for each run"
-                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+        if reserved := [key for key in ("seed", "name") if key in change]:
+            message = f"{place} cannot set {reserved[0]}: the study sets it for each run"
+            raise ConfigError(message, key=f"axis.{axis}", code="conflict")
     return {**result, **labels}
 
 

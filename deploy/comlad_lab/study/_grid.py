@@ -1,6 +1,7 @@
 """The results of all runs of a study, indexed by the labels of its axes."""
 
 import json
+import logging
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,6 +14,8 @@ from numpy.typing import NDArray
 from comlad.config import is_reference, unknown
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
+
+logger = logging.getLogger(__name__)
 
 _MAX_WARNINGS = 8
 
@@ -28,22 +31,17 @@ class Values(dict[Any, NDArray[np.float64]]):
 class Trial:
     """An attack that `search` tried against a method.
 
-    Args:
-        method: The method's label on each axis except "attack".
-        is_default: True if the attack has its default parameters and is not `shift`.
-        values: The objective for each search seed on which the attack was tried.
-        harm: The mean objective, signed so that a stronger attack scores higher. Infinite if the
-            attack ended a run, and NaN if it could not run.
-        chosen_as: The labels under which the study reports this attack.
+    `harm` is the mean objective, signed so that a stronger attack scores higher. It is infinite if
+    the attack ended a run, and NaN if it could not run.
     """
 
-    method: Mapping[str, str]
+    method: Mapping[str, str]  # the label on each axis except "attack"
     attack: Tables
-    is_default: bool = False
-    values: tuple[float, ...] = ()
+    is_default: bool = False  # the attack has its default parameters, and is not `shift`
+    values: tuple[float, ...] = ()  # the objective for each search seed
     harm: float = math.nan
     failure: str | None = None
-    chosen_as: tuple[str, ...] = ()
+    chosen_as: tuple[str, ...] = ()  # the labels under which the study reports this attack
 
     def __str__(self) -> str:
         """The attack and its parameters, such as "alie, z = 1.5"."""
@@ -51,18 +49,17 @@ class Trial:
         return ", ".join([self.attack["kind"], *sorted(given)])
 
 
+@dataclass(eq=False, repr=False)
 class StudyResults:
     """The results of a study. `runs` maps the labels of each variant to one run per seed."""
 
-    def __init__(
-        self,
-        study: Study,
-        runs: Mapping[tuple[str, ...], Sequence[RunResult]],
-        tuning: "StudyResults | None" = None,
-        trials: Sequence[Trial] = (),
-    ) -> None:
-        self.study, self.runs, self.tuning, self.trials = study, runs, tuning, trials
-        self.finished = [run for own in runs.values() for run in own if run.failure is None]
+    study: Study
+    runs: Mapping[tuple[str, ...], Sequence[RunResult]]
+    tuning: "StudyResults | None" = None
+    trials: Sequence[Trial] = ()
+
+    def __post_init__(self) -> None:
+        self.finished = [run for own in self.runs.values() for run in own if run.failure is None]
         self.metrics = list(dict.fromkeys(name for run in self.finished for name in run.metrics))
 
     @property
@@ -92,9 +89,8 @@ class StudyResults:
         counts = Counter(text for _, _, run in self.all_runs() for text in {*run.warnings})
         examples: dict[str, str] = {}
         for labels, runs in self.runs.items():
-            seed, run = max(
-                zip(self.study.seeds, runs, strict=True), key=lambda x: len(x[1].warnings)
-            )
+            seeds = zip(self.study.seeds, runs, strict=True)
+            seed, run = max(seeds, key=lambda each: len(each[1].warnings))
             for text in run.warnings:
                 examples.setdefault(text, ", ".join([*labels, f"seed {seed}"]))
         total, lines = len(self.runs) * len(self.study.seeds), []
@@ -105,9 +101,13 @@ class StudyResults:
             lines.append(f"results.json lists {more} more warning{'s' * (more > 1)}")
         return lines
 
+    def log_warnings(self) -> None:
+        for warning in self.warnings():
+            logger.warning("%s", warning)
+
     def check_value(self, key: str, name: str) -> None:
-        """Raise ConfigError if the finished runs have no metric or total with this name."""
-        if self.metrics:
+        """Raise ConfigError unless the name is a function, or a metric or total of the runs."""
+        if self.metrics and not is_reference(name):
             require_known(key, name, [*self.metrics, *RunResult().totals])
 
     def each(self, value: Measure) -> Values:
@@ -115,18 +115,12 @@ class StudyResults:
 
         The value is infinite if the run diverged, and NaN if it failed for a different reason.
         """
-        if isinstance(value, str) and not is_reference(value):
+        if isinstance(value, str):
             self.check_value("value", value)
         return Values(
             (labels[0] if len(labels) == 1 else labels, np.array([measure(value, x) for x in runs]))
             for labels, runs in self.runs.items()
         )
-
-    def targets(self, labels: Sequence[str], metric: str, reference: str) -> NDArray[np.float64]:
-        """A metric in the last fifth of each run of a variant, with one of its labels replaced."""
-        pairs = zip(labels, self.study.axes.values(), strict=True)
-        runs = self.runs[tuple(reference if reference in axis else own for own, axis in pairs)]
-        return np.array([measure(lambda x: x.values(metric, 0.8).mean(), run) for run in runs])
 
     def where(self, **labels: str) -> "StudyResults":
         """Select results by label, such as `where(method="mean")`, and drop the selected axes."""

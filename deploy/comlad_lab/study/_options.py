@@ -16,9 +16,6 @@ class TableOptions:
 
     Args:
         value: By default the accuracy or the loss, and a second table for attack_success_rate.
-        at: "traffic" counts both directions, at the outermost layer that was measured.
-        relative_to: `target` is added to the value that the run with this label and the same seed
-            has in the last fifth of its rounds.
         best: By default "largest" for accuracy, R² and saving.
         form: By default a table, plus a heat map if there is a column axis.
         percent: With several values, this applies only to accuracies and the attack success rate.
@@ -69,9 +66,8 @@ class Tuning:
     Args:
         by: The objective: a final metric, or a function of a run as "./FILE.py:FUNCTION"
             (default: the first value of the first table).
-        worst: Axes whose labels share one choice, scored by the worst label. The default is the
-            attack axes, since a server does not know the attack, plus the first table's `worst`
-            or `mean` axis. With [], every variant is tuned separately.
+        worst: Axes whose labels share one choice, scored by the worst label (default: the attack
+            axes, and the first table's `worst` or `mean` axis).
         seeds: The tuning seeds or their number (default: as many new seeds as the study has).
     """
 

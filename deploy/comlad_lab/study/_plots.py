@@ -3,23 +3,18 @@
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import pairwise
 from textwrap import fill
+from typing import Any
 
 import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
+from matplotlib.lines import Line2D
 
-from comlad_lab.figures import (
-    COLORS,
-    LAYERS,
-    ROUND_PARTS,
-    CurveEnd,
-    StyledFigure,
-    drawing,
-    label_ends,
-)
+from comlad_lab.figures import COLORS, LAYERS, ROUND_PARTS, StyledFigure, drawing
 from comlad_lab.study._cells import ACCURACIES, Cell, Cells
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._result_tables import mean_parts, value_name
@@ -37,11 +32,15 @@ _ACCURACY_TICKS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.95, 
 # From worst to best. The shades differ in lightness, so they also work in grayscale.
 _SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
 
+# The line width (in characters) and line height of a curve's label.
+_LABEL_WIDTH = 24
+_LINE_INCHES = 0.165
+# The last value, the label, the color and the line style of a curve.
+CurveEnd = tuple[float, str, str, Any]
+
 
 def draw_curves(results: StudyResults, metric: str, across: str | None) -> StyledFigure:
-    """Plot a metric over rounds and over uplink bytes, with one row per label of an axis.
-
-    Seconds replace the rounds if the runs have a [network].
+    """Plot a metric over rounds (seconds with a [network]) and bytes; `across` adds rows of panels.
 
     Each curve is the mean over the seeds, with a band from minimum to maximum. If the initial
     values differ, each run is divided by its own; otherwise that spread would hide the progress.
@@ -50,7 +49,7 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
     starts = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
     is_spread = bool(starts) and min(starts) > 0 and max(starts) > 1.001 * min(starts)
     if is_spread and metric not in (*ACCURACIES, "r2"):
-        results, name = _relative(results, metric), f"{name} / initial {name}"
+        results, name = _relative_to_initial(results, metric), f"{name} / initial {name}"
     panels: dict[str, dict[str, Sequence[RunResult]]] = {}
     for labels, runs in results.runs.items():
         chosen = dict(zip(results.study.axes, labels, strict=True))
@@ -69,15 +68,13 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
             left.set_title(panel)
         _scale_values(grid[0][0], results, metric)
         for (_, right), own in zip(grid, ends, strict=True):
-            label_ends(right, own, show_dashes=count > 1)
+            _label_ends(right, own, show_dashes=count > 1)
         grid[-1][0].set_xlabel(results.seconds_name if is_timed else "rounds")
         grid[-1][1].set_xlabel("uplink bytes of all devices")
     return figure
 
 
-def _relative(results: StudyResults, metric: str) -> StudyResults:
-    """Divide each run's metric by its initial value."""
-
+def _relative_to_initial(results: StudyResults, metric: str) -> StudyResults:
     def divided(run: RunResult) -> RunResult:
         values = [value / run.metrics[metric][0] for value in run.metrics[metric]]
         return replace(run, metrics={metric: values})
@@ -126,6 +123,39 @@ def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
     if np.isfinite(first) and axes.get_ylim()[1] > 10 * first > 0:
         axes.set_ylim(top=10 * first)  # a run that diverges would flatten all others
     _label_ticks(axes.yaxis, _power_of_ten)
+
+
+def _label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
+    """Label curves to the right of the axes, near their ends and without overlaps."""
+    if not ends:
+        return
+    values, labels, colors, dashes = zip(*ends, strict=True)
+    texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
+    extent, lines = axes.get_window_extent(), max(text.count("\n") + 1 for text in texts)
+    inch = axes.figure.dpi / extent.width
+    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * lines
+    points = axes.transData.transform([(1.0, value) for value in values])
+    heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
+    for text, color, dash, y in zip(texts, colors, dashes, heights, strict=True):
+        style: dict[str, Any] = {"color": color, "transform": axes.transAxes, "clip_on": False}
+        x = 1 + (0.5 if show_dashes else 0.125) * inch
+        axes.text(x, y, text, va="center", fontweight="bold", **style)
+        if show_dashes:
+            sample = Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
+            axes.add_line(sample)
+
+
+def _spread(heights: Sequence[float], pitch: float) -> list[float]:
+    """Move heights apart until any two differ by at least `pitch`; none exceeds 1."""
+    order = sorted(range(len(heights)), key=lambda index: heights[index])
+    result = list(heights)
+    for below, above in pairwise(order):
+        result[above] = max(result[above], result[below] + pitch)
+    limit = 1.0
+    for index in reversed(order):
+        result[index] = min(result[index], limit)
+        limit = result[index] - pitch
+    return result
 
 
 def _label_ticks(axis: Axis, text: ticker.Formatter | Callable[[float, float], str]) -> None:

@@ -49,6 +49,9 @@ class Report:
             cells, suffix = Cells(results, options), "" if number == 1 else f"-{number}"
             name = _figure_name(cells)
             self._tables[cells] = name and name + suffix
+        axes = list(results.study.axes)
+        # The axis whose labels each get a row of panels in the curve plots.
+        self._panels = next(iter(self._tables)).across or (axes[0] if len(axes) > 1 else None)
 
     def write(self, out: Path) -> None:
         study = self.results.study
@@ -100,7 +103,7 @@ class Report:
         for index, metric in enumerate(self._curves()):
             name = tables.value_name(metric).capitalize()
             text = f"{name} during training{mean}." + " Bands: minimum to maximum." * (count > 1)
-            curves = partial(plots.draw_curves, results, metric, self._panels())
+            curves = partial(plots.draw_curves, results, metric, self._panels)
             figures[f"curves-{metric}" if index else "curves"] = text, curves
         if results.study.engine == "processes" and results.finished:
             text = f"Bytes per round and device, by layer{mean}."
@@ -169,9 +172,8 @@ class Report:
             console.print("Failed runs:", *failures, "", sep="\n")
         for claim in self.claims:
             console.print(f"{'holds' if claim.holds else 'FAILS'}  {claim.text}")
-            if not claim.holds:
-                for text in (claim.measured, *claim.reasons):
-                    console.print(f"       {text}")
+            for text in () if claim.holds else (claim.measured, *claim.reasons):
+                console.print(f"       {text}")
         if self.claims:
             print(f"{self._held}\n")
         print(f"results in {out}")
@@ -179,15 +181,13 @@ class Report:
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
         """The tables of tuning, attack search, round times and traffic, each with its caption."""
         if self._choices is not None:
-            caption = tables.tuning_caption(self._choices)
-            yield tables.tuning_table(self._choices, emphasize), caption
-        if count := len(self.results.trials):
-            caption = f"The strongest of {count:,} attacks tried on separate seeds; see search.csv."
-            yield tables.search_table(self.results), caption
+            yield tables.tuning_table(self._choices, emphasize)
+        if self.results.trials:
+            yield tables.search_table(self.results)
         if any(run.round_seconds for run in self.results.finished):
             yield tables.parts_table(self.results)
         if self.results.study.engine == "processes":
-            yield tables.traffic_table(self.results), "Bytes per round and device."
+            yield tables.traffic_table(self.results)
 
     @property
     def _held(self) -> str:
@@ -213,7 +213,7 @@ class Report:
         """The metric of each curve plot; empty if there would be too many curves."""
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
-        panels = 1 if (axis := self._panels()) is None else len(self.results.study.axes[axis])
+        panels = 1 if self._panels is None else len(self.results.study.axes[self._panels])
         if len(self.results.runs) > plots.MAX_CURVES * panels:
             return ()
         shown = [value for cells in self._tables for value in cells.values]
@@ -222,12 +222,6 @@ class Report:
             require_known("curves", metric, known)
         metrics = dict.fromkeys(self.results.study.curves or shown)
         return [metric for metric in metrics if metric in known] or [self.results.default_metric]
-
-    def _panels(self) -> str | None:
-        """The axis whose labels each get a row of panels."""
-        across = next(iter(self._tables)).across
-        axes = list(self.results.study.axes)
-        return across or (axes[0] if len(axes) > 1 else None)
 
 
 def _figure_name(cells: Cells) -> str:

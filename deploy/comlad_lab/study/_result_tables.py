@@ -66,7 +66,6 @@ def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
 
 
 def value_name(value: str) -> str:
-    """The display name of a metric or function."""
     return (value.rpartition(":")[2] if is_reference(value) else value).replace("_", " ")
 
 
@@ -116,7 +115,7 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
     return text
 
 
-def search_table(results: StudyResults) -> Table:
+def search_table(results: StudyResults) -> tuple[Table, str]:
     """The attacks that `search` chose for each method."""
     rows: dict[tuple[str, ...], dict[str, str]] = {}
     for trial in results.trials:
@@ -126,7 +125,8 @@ def search_table(results: StudyResults) -> Table:
             rows.setdefault(tuple(trial.method.values()), {})[label] = text
     columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
     lines = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in rows.items()]
-    return Table(columns, lines, len(columns))
+    tried = f"The strongest of {len(results.trials):,} attacks tried on separate seeds"
+    return Table(columns, lines, len(columns)), f"{tried}; see search.csv."
 
 
 def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
@@ -142,7 +142,7 @@ def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
         }
 
 
-def tuning_table(choices: Choices, emphasize: Callable[[str], str] = str) -> Table:
+def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
     """The score of each method for each label of the tuned axis, and the chosen label."""
     scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
     text = choices.cells.format(choices.cells.columns[0], scores)
@@ -153,10 +153,10 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str] = str) -> Tab
         chosen = choice.label + " (end of the grid)" * choice.is_at_end
         rows.append([*method, chosen, *cells.values()])
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
-    return Table(columns, rows, text_columns=len(choices.axes) + 1)
+    return Table(columns, rows, text_columns=len(choices.axes) + 1), _tuning_caption(choices)
 
 
-def tuning_caption(choices: Choices) -> str:
+def _tuning_caption(choices: Choices) -> str:
     value = _quantity(choices.cells, choices.cells.values[:1]) + _over(choices.mean, choices.worst)
     seeds = ", ".join(map(str, choices.grid.study.seeds))
     text = f"Tuning of {choices.axis}. {value}: mean over seeds {seeds}."
@@ -220,7 +220,7 @@ def to_latex(cells: Cells) -> str:
     return "\n".join([rf"\begin{{tabular}}{{{align}}}", *rows, r"\end{tabular}", ""])
 
 
-def traffic_table(results: StudyResults) -> Table:
+def traffic_table(results: StudyResults) -> tuple[Table, str]:
     """The bytes per round and device by layer, and the transport overhead."""
     rows = []
     layers = [x for x in LAYERS if any(x in run.bytes["up"] for run in results.finished)]
@@ -231,7 +231,8 @@ def traffic_table(results: StudyResults) -> Table:
             cells = [_mean_bytes(own, way, key) for key in (*layers, *overhead)]
             rows.append([*(labels if way == "up" else [""] * len(labels)), way, *cells])
     axes = list(results.study.axes)
-    return Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
+    table = Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
+    return table, "Bytes per round and device."
 
 
 def _mean_bytes(runs: Sequence[RunResult], way: str, key: str) -> str:

@@ -101,7 +101,6 @@ class RunResult:
 
     @property
     def has_begun(self) -> bool:
-        """False if the run failed before its first round."""
         return bool(self.rounds)
 
     @property
@@ -197,26 +196,21 @@ def measure(value: Measure, run: RunResult) -> float:
         raise ConfigError(f"{value} failed: {describe_exception(error)}", code="failed") from error
 
 
-@dataclass(frozen=True, slots=True)
-class Store:
-    """A cache with one file per finished run. Several processes may share the directory."""
-
-    directory: Path
-
-    def load(self, key: str) -> RunResult | None:
-        try:
-            table = json.loads((self.directory / f"{key}.json").read_text("utf-8"))["result"]
-            metrics = {name: [*map(_number, values)] for name, values in table["metrics"].items()}
-            return RunResult(**table | {"metrics": metrics, "bits": [*map(_number, table["bits"])]})
-        except (OSError, ValueError, TypeError, KeyError):  # missing or incomplete
-            return None
-
-    def save(self, key: str, experiment: Mapping[str, Any], result: RunResult) -> None:
-        content = {"experiment": experiment, "result": to_json(result)}
-        write_file(self.directory / f"{key}.json", json.dumps(content) + "\n")
+def load_result(file: Path) -> RunResult | None:
+    """Read a run from the cache; None if its file is missing or incomplete."""
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        table = json.loads(file.read_text("utf-8"))["result"]
+        metrics = {name: [*map(_number, values)] for name, values in table["metrics"].items()}
+        return RunResult(**table | {"metrics": metrics, "bits": [*map(_number, table["bits"])]})
+    return None
 
 
-def file_sha256(path: Path) -> str:
+def save_result(file: Path, experiment: Mapping[str, Any], result: RunResult) -> None:
+    """Write a run to the cache atomically, since several processes may share the directory."""
+    write_file(file, json.dumps({"experiment": experiment, "result": to_json(result)}) + "\n")
+
+
+def sha256_of(path: Path) -> str:
     """The digest of a file; empty if it is unreadable, in which case the run reports the error."""
     with suppress(OSError), path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()
@@ -227,7 +221,7 @@ def result_key(
     experiment: Experiment,
     engine: str,
     data: str | None = None,
-    digest_of: Callable[[Path], str] = file_sha256,
+    digest_of: Callable[[Path], str] = sha256_of,
     baseline: object = None,
     *,
     report: bool = False,
@@ -310,7 +304,6 @@ class Evaluations:
             self._of_sites[self._last[0]] = self._last[0], site_metrics(combined), *self._last[2:]
 
     def result(self, summary: Mapping[str, Any]) -> RunResult:
-        """Build the result of the run from the contents of its summary.json."""
         if (sites := summary.get("sites")) and sites["rounds"] == self._last[0]:
             self._add_sites(sites["metrics"])
         of_sites = {rounds: point[1] for rounds, point in self._of_sites.items()}

@@ -1,50 +1,47 @@
-"""Plan the runs of a study, load the finished ones and compute the rest."""
+"""Plan the runs of a study, find mistakes before any run starts, and compute the missing runs."""
 
+import json
 import logging
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import count
 from pathlib import Path
 
-from comlad.config import invalid, require
-from comlad.errors import ConfigError
+from comlad.config import invalid, is_reference, require
+from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import experiment_warnings
 from comlad.process.cores import available_cores
+from comlad.runs import SITE_PREFIX
 from comlad_deploy.files import writing
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
 from comlad_lab.study._fedbuff import FEDBUFF_WARNING, read_variant
-from comlad_lab.study._file import Study, Variant
+from comlad_lab.study._file import Study, Variant, leaves, require_known
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._preflight import check_values, confounds, start_failures
-from comlad_lab.study._run_result import RunResult, Store, file_sha256, result_key
+from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._workers import Job, Submit, dask_cluster, run_jobs, worker_processes
 
 logger = logging.getLogger(__name__)
 
+_DEFAULT_TASKS = (
+    '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
+    "reshuffled data rather than redundancy; set tasks explicitly"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """Where and how the runs of a study are computed.
+    """Where and how the runs of a study are computed."""
 
-    Args:
-        jobs: The number of parallel runs on this machine (default: one per core).
-        on: The address of a Dask cluster to use instead of this machine.
-        shard: "I/N" computes the I-th of N shards; all shards share the output directory.
-        hidden: Do not show progress.
-        keep_runs: Keep the output directory of each networked run.
-    """
-
-    jobs: int | None = None
-    on: str | None = None
-    shard: str | None = None
-    hidden: bool = False
-    keep_runs: bool = False
+    jobs: int | None = None  # parallel runs on this machine (default: one per core)
+    on: str | None = None  # the address of a Dask cluster to use instead
+    shard: str | None = None  # "I/N"; all shards share the output directory
+    hidden: bool = False  # show no progress
+    keep_runs: bool = False  # keep the output directory of each networked run
 
     def __post_init__(self) -> None:
         require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
@@ -58,66 +55,67 @@ class RunOptions:
         return int(index) - 1, int(total)
 
 
+class UnfinishedShardsError(Exception):
+    """This shard has finished, but the results of other shards are still missing."""
+
+
 class Runner:
     """Runs the experiments of a study; raises ConfigError if none of its variants is valid."""
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
-        self._study, self._options = study, options
+        self._study, self._options, self._directory = study, options, out / "runs"
         if study.engine == "processes":
             check_platform()
         if options.on is not None and study.engine == "processes":
             raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
-        self._store = Store(out / "runs")
         self._variants = {tuple(each.labels.values()): each for each in study.variants()}
+        self._warnings = confounds(study, self._variants.values())
+        self._digest = cache(sha256_of)  # many runs share their data
+        self._planned: dict[tuple[str, ...], list[Job]] = {}
         self._invalid: dict[tuple[str, ...], ConfigError] = {}
-        self._warnings = confounds(study, [*self._variants.values()])
-        self._digest = cache(file_sha256)  # many runs share their data
-        self._jobs: dict[tuple[tuple[str, ...], int], Job] = {}
-        for variant in self._variants.values():
-            self._add(variant)
-        if len(self._invalid) == len(self._variants):
-            labels, error = next(iter(self._invalid.items()))
-            raise ConfigError(f"{self._variants[labels]}: {error}", key=error.key, code=error.code)
-
-    def _add(self, variant: Variant) -> None:
-        study, labels = self._study, tuple(variant.labels.values())
-        for seed in study.seeds:
-            tables, data = study.run_of(variant, seed)
+        for labels, variant in self._variants.items():
             try:
-                experiment, fedbuff = read_variant(tables, study.directory, study.engine)
-                key = result_key(
-                    experiment, study.engine, data, self._digest, fedbuff, report=study.report
-                )
+                self._planned[labels] = [self._plan(variant, seed) for seed in study.seeds]
             except ConfigError as error:
                 self._invalid[labels] = error
-                return
-            if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
-                experiment = replace(experiment, attack=None)
-            warnings = experiment_warnings(experiment) + [FEDBUFF_WARNING] * (fedbuff is not None)
-            if study.engine == "inprocess":
-                warnings += experiment.simulation_warnings()
-            for warning in warnings:
-                self._warnings.setdefault(warning, variant)
-            name = f"{variant}, seed {seed}"
-            kept = self._store.directory / key if self._options.keep_runs else None
-            job = Job(key, name, tables, study.directory, study.engine, data, kept, study.report)
-            self._jobs[labels, seed] = job
+        if not self._planned:
+            labels, first = next(iter(self._invalid.items()))
+            raise ConfigError(f"{self._variants[labels]}: {first}", key=first.key, code=first.code)
+        self.jobs = [job for jobs in self._planned.values() for job in jobs]
 
-    def kept_runs(self) -> list[Path]:
-        kept = [job.out for job in self._jobs.values() if job.out is not None]
-        return [directory for directory in kept if (directory / "summary.json").exists()]
+    def _plan(self, variant: Variant, seed: int) -> Job:
+        """The job of one run; its warnings are collected."""
+        study, engine, name = self._study, self._study.engine, f"{variant}, seed {seed}"
+        tables, data = study.run_of(variant, seed)
+        experiment, fedbuff = read_variant(tables, study.directory, engine)
+        key = result_key(experiment, engine, data, self._digest, fedbuff, report=study.report)
+        if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
+            experiment = replace(experiment, attack=None)
+        warnings = experiment_warnings(experiment) + [FEDBUFF_WARNING] * (fedbuff is not None)
+        if engine == "inprocess":
+            warnings += experiment.simulation_warnings()
+        for warning in warnings:
+            self._warnings.setdefault(warning, variant)
+        kept = self._directory / key if self._options.keep_runs else None
+        return Job(key, name, tables, study.directory, engine, data, kept, study.report)
 
-    def check_values(self) -> None:
-        """Raise ConfigError if the study names a value that no run will have."""
-        check_values(self._study, self._jobs.values())
+    def load_cached(self) -> dict[str, RunResult]:
+        """The cached results by key; raises ConfigError if the study names an unknown metric."""
+        found, wanted = self._load(job.key for job in self.jobs), _named_metrics(self._study)
+        metrics = dict.fromkeys(name for run in found.values() for name in run.metrics)
+        # Try one job per dataset; otherwise a misspelled name would load the data of every run.
+        keys = "problem", "evaluation"
+        for job in {str([job.tables.get(key) for key in keys]): job for job in self.jobs}.values():
+            if any(name not in metrics for _, name in wanted):
+                metrics |= dict.fromkeys(_try(job)[0])
+        for key, name in wanted if metrics else ():  # without metrics, the runs report their errors
+            require_known(key, name, [*metrics, *RunResult().totals])
+        return found
 
     def describe(self) -> None:
         """Print every run with its status: finished, missing or invalid."""
-        jobs = self._jobs.values()
-        found = self._load(job.key for job in jobs)
-        check_values(self._study, jobs, found.values())
-        done = {key for key, result in found.items() if result.is_reusable}
-        failures, impossible = start_failures(job for job in jobs if job.key not in done), 0
+        jobs, done = self.jobs, {key for key, run in self.load_cached().items() if run.is_reusable}
+        failures, impossible = _start_failures(job for job in jobs if job.key not in done), 0
         for job in jobs:
             if job.key not in done and (failure := next(failures)):
                 impossible += 1
@@ -131,48 +129,47 @@ class Runner:
         others = f", {impossible} cannot start" if impossible else ""
         print(f"{len(jobs)} runs, {sum(job.key in done for job in jobs)} finished{others}")
 
-    def run(self, *, warn: bool = True) -> StudyResults | None:
-        """Compute the missing runs; None if other shards are unfinished."""
+    def run(self, *, warn: bool = True) -> StudyResults:
+        """Compute the missing runs of this shard; raises UnfinishedShardsError if others remain."""
         errors = [(error, self._variants[labels]) for labels, error in self._invalid.items()]
         for warning, variant in (*errors, *self._warnings.items()) if warn else ():
             logger.warning("%s: %s", variant, warning)
         index, shards = self._options.shard_numbers()
-        jobs = {job.key: job for job in self._jobs.values()}
-        found = self._load(jobs)
-        check_values(self._study, jobs.values(), found.values())
+        jobs, found = {job.key: job for job in self.jobs}, self.load_cached()
         finished = {key for key, result in found.items() if result.is_reusable}
         own = [jobs[key] for key in jobs if key not in finished and int(key, 16) % shards == index]
-        total = len(finished) + len(own)
-        with _progress(total, len(finished), self._options.hidden) as report:
-
-            def done(job: Job, result: RunResult) -> None:
-                self._store.save(job.key, job.tables, result)
-                found[job.key] = result
-                report(job, result)
-
-            if any("network" in job.tables for job in own):
-                check_requirements()
-            if own:
-                with writing(self._store.directory):  # fail before anything is computed
-                    self._store.directory.mkdir(parents=True, exist_ok=True)
-                with interrupt_on_signals(), self._workers(len(own)) as submit:
-                    run_jobs(submit, own, done)
+        found |= self._compute(own, len(finished)) if own else {}
         found |= self._load(jobs.keys() - found.keys())  # other shards may have finished them
         if len(found) < len(jobs):
-            return None
-        runs = {
-            labels: [
-                RunResult(failure=str(self._invalid[labels]))
-                if labels in self._invalid
-                else found[self._jobs[labels, seed].key]
-                for seed in self._study.seeds
-            ]
-            for labels in self._variants
-        }
-        return StudyResults(self._study, runs)
+            raise UnfinishedShardsError
+        runs = {labels: [found[job.key] for job in own] for labels, own in self._planned.items()}
+        for labels, error in self._invalid.items():
+            runs[labels] = [RunResult(failure=str(error)) for _ in self._study.seeds]
+        return StudyResults(self._study, {labels: runs[labels] for labels in self._variants})
+
+    def _compute(self, jobs: Sequence[Job], finished: int) -> dict[str, RunResult]:
+        """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
+        if any("network" in job.tables for job in jobs):
+            check_requirements()
+        with writing(self._directory):  # fail before anything is computed
+            self._directory.mkdir(parents=True, exist_ok=True)
+        results, total, hidden = {}, finished + len(jobs), self._options.hidden
+        bar = None if hidden else progress_bar(total)
+        with bar or nullcontext(lambda done, text: None) as show:
+            show(finished, "runs")
+            with interrupt_on_signals(), self._workers(len(jobs)) as submit:
+                for done, (job, result) in enumerate(run_jobs(submit, jobs), finished + 1):
+                    save_result(self._directory / f"{job.key}.json", job.tables, result)
+                    results[job.key] = result
+                    metrics = ", ".join(f"{name} {x:.4g}" for name, x in result.final.items())
+                    text = f"{job.name}: {result.failure or metrics}"
+                    if not hidden and (bar is None or result.failure is not None):
+                        print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
+                    show(done, text)
+        return results
 
     def _load(self, keys: Iterable[str]) -> dict[str, RunResult]:
-        return {key: result for key in keys if (result := self._store.load(key)) is not None}
+        return {key: run for key in keys if (run := load_result(self._directory / f"{key}.json"))}
 
     def _workers(self, jobs: int) -> AbstractContextManager[Submit]:
         if self._options.on is not None:
@@ -182,18 +179,59 @@ class Runner:
         return worker_processes(min(self._options.jobs or default, jobs))
 
 
-@contextmanager
-def _progress(total: int, found: int, hidden: bool) -> Iterator[Callable[[Job, RunResult], None]]:
-    """Show a progress bar, or print one line per run if there is no terminal."""
-    finished, bar = count(found + 1), None if hidden else progress_bar(total)
+def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
+    """The warnings about misleading labels, each with the first variant that it applies to."""
+    found: dict[str, Variant] = {}
+    default_tasks: dict[bool, Variant] = {}  # by whether the load is above 1
+    for variant in variants:
+        keys = dict(leaves(variant.tables))
+        _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
+        off = ["devices.byzantine"] if keys.get("devices.byzantine") == 0 else []
+        exempt = ("network.", *off, *chosen)  # links are not in the tables
+        for axis, label in variant.labels.items():
+            changes = leaves(study.axes[axis][label])
+            if undone := [k for k, x in changes if keys.get(k) != x and not k.startswith(exempt)]:
+                problem = f"[axis.{axis}] sets {undone[0]}, but a later axis overrides it"
+                found.setdefault(f"{problem}; move [axis.{axis}] after that axis", variant)
+        if keys.get("coding.kind", "cyclic") == "cyclic" and "coding.tasks" not in keys:
+            default_tasks.setdefault(keys.get("coding.load", 1) != 1, variant)
+    if len(default_tasks) == 2:
+        found[_DEFAULT_TASKS] = default_tasks[True]
+    return found
 
-    def report(job: Job, result: RunResult) -> None:
-        metrics = ", ".join(f"{name} {value:.4g}" for name, value in result.final.items())
-        done, text = next(finished), f"{job.name}: {result.failure or metrics}"
-        if not hidden and (bar is None or result.failure is not None):
-            print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
-        show(done, text)
 
-    with bar or nullcontext(lambda done, text: None) as show:
-        show(found, "runs")
-        yield report
+def _start_failures(jobs: Iterable[Job]) -> Iterator[str | None]:
+    """The reason why each run cannot start. Runs that differ only in the attack are tried once."""
+    tried: dict[str, str | None] = {}
+    for job in jobs:
+        tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
+        if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in tried:
+            tried[key] = _try(job)[1]
+        yield tried[key]
+
+
+def _try(job: Job) -> tuple[list[str], str | None]:
+    """Load a run's data; return the names of its metrics, or the reason why it cannot start."""
+    try:
+        prepared = job.prepare()
+        later = ["estimate_error"] if prepared.experiment.evaluation.gradients else []
+        return [*prepared.evaluate(prepared.initial_model()), *later], None
+    except Exception as error:  # a custom problem may raise anything
+        return [], str(error) if isinstance(error, ConfigError) else describe_exception(error)
+
+
+def _named_metrics(study: Study) -> list[tuple[str, str]]:
+    """The key and name of each metric that the runs must provide, except the loss."""
+    named = [("curves", name) for name in study.curves]
+    for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
+        if options is not None and options.by is not None:
+            named.append((key, options.by))
+    for table in study.tables:
+        if isinstance(table.value, str):
+            named.append(("[table] value", table.value))
+        else:  # in a list, accuracy is optional
+            named += [("[table] value", name) for name in table.value or () if name != "accuracy"]
+    # Only a finished run shows which metrics its devices report.
+    named = [(key, name) for key, name in named if not name.startswith(SITE_PREFIX)]
+    given = "loss", *RunResult().totals
+    return [(key, name) for key, name in named if name not in given and not is_reference(name)]

@@ -57,16 +57,12 @@ def with_strongest_attacks(
     if options.shard_numbers() != (0, 1):
         message = "--shard cannot be used with [search], whose runs depend on each other; use --on"
         raise ConfigError(message, key="--shard", code="conflict")
-    methods = [
-        _Method(study, variant)
-        for variant in study.variants()
-        if variant.labels["attack"] == SEARCHED
-        and variant.tables.get("devices", {}).get("byzantine")
-    ]
+    searched = [variant for variant in study.variants() if variant.labels["attack"] == SEARCHED]
+    methods = [_Method(study, x) for x in searched if x.tables.get("devices", {}).get("byzantine")]
     hint = "[search] needs attackers"
     require(bool(methods), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
     objective = _objective(search, study.tables[0])
-    Runner(study, out, options).check_values()
+    Runner(study, out, options).load_cached()  # rejects unknown values before the search
 
     def step(propose: Callable[[_Method], Iterable[Trial]], seeds: int = 1) -> None:
         planned = {
@@ -77,11 +73,9 @@ def with_strongest_attacks(
         if not planned:
             return
         tables = {name: method.tables(trial.attack) for name, (method, trial) in planned.items()}
-        search_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
-        runs = Study(study.name, {}, study.directory, axes={"trial": tables}, seeds=search_seeds)
-        runs = replace(runs, data=study.data)
+        own_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
+        runs = Study(study.name, {}, study.directory, {"trial": tables}, own_seeds, data=study.data)
         results = Runner(runs, out, options).run(warn=False)
-        assert results is not None  # there are no other shards
         for name, (method, trial) in planned.items():
             method.trials[str(trial)] = _scored(trial, results.runs[name,], objective)
 
@@ -196,11 +190,8 @@ def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
 def _random_schedule(rounds: int, rng: Generator) -> Tables:
     """A late start, a burst of three rounds, or rare attacks throughout the run."""
     first, probability = int(rng.integers(rounds)), round(10 ** rng.uniform(-2, -0.3), 2)
-    schedules: Sequence[Tables] = (
-        {"first": first},
-        {"first": first, "last": first + 2},
-        {"probability": probability},
-    )
+    burst = {"first": first, "last": first + 2}
+    schedules: Sequence[Tables] = {"first": first}, burst, {"probability": probability}
     return schedules[int(rng.integers(len(schedules)))]
 
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from comlad.config import is_reference
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._file import Tables, leaves
 from comlad_lab.study._grid import StudyResults
@@ -18,8 +17,6 @@ Labels = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The result of tuning one method."""
-
     label: str
     scores: Mapping[str, float]  # by label; not finite if a run failed or missed the target
     is_at_end: bool  # the label is at the edge of the grid
@@ -47,8 +44,7 @@ class Choices:
         self.worst = [axis for axis in others if axis in worst and axis not in self.mean]
         self.axes = [axis for axis in others if axis not in (*self.worst, *self.mean)]
         if tune.by is not None:
-            if not is_reference(tune.by):
-                grid.check_value("[tune] by", tune.by)
+            grid.check_value("[tune] by", tune.by)
             table = TableOptions(tune.by)
         elif table.target == "common":  # the worst label would determine the target
             table = replace(table, target=None)
@@ -98,9 +94,8 @@ def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
     changed = {key for tables in labels.values() for key in tables}
     counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
     switches = 0 in counts and len(counts) == 2
-    return axis == "attack" or (
-        changed <= {"attack", "devices"} and ("attack" in changed or switches)
-    )
+    only_attacks = changed <= {"attack", "devices"} and ("attack" in changed or switches)
+    return axis == "attack" or only_attacks
 
 
 def _ends(experiments: Mapping[str, Tables]) -> set[str]:

@@ -112,8 +112,8 @@ def _simulate(prepared: Prepared) -> RunResult:
         while not session.is_over:
             started = time.perf_counter()
             closed = simulation.run_round()
-            seconds = time.perf_counter() - started
-            evaluations.add(simulation.record(closed, seconds), session.totals)
+            record = simulation.record(closed, time.perf_counter() - started)
+            evaluations.add(record, session.totals)
         simulation.finish()
     except RoundError as error:
         session.failure = error
@@ -128,15 +128,15 @@ def _run_networked(prepared: Prepared, job: Job) -> RunResult:
         return read_run(directory)[1]
 
 
-def run_jobs(submit: Submit, jobs: Sequence[Job], done: Callable[[Job, RunResult], None]) -> None:
-    """Run all jobs, and call `done` with each result as soon as it arrives."""
+def run_jobs(submit: Submit, jobs: Sequence[Job]) -> Iterator[tuple[Job, RunResult]]:
+    """Run all jobs, and yield each result as soon as it arrives."""
     futures = {submit(job): job for job in jobs}
     for future in as_completed(futures):
         try:
             result = future.result()
         except Exception as error:  # for example if a cluster's workers died
             result = RunResult(failure=f"{type(error).__name__}: {error}")
-        done(futures.pop(future), result)
+        yield futures.pop(future), result
 
 
 @contextmanager
@@ -200,12 +200,10 @@ def _set_up_worker(cores: Sequence[int]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     skip_collection_at_exit()
     keep_freed_memory()
-    Thread(target=_end_with_parent, daemon=True).start()
+    Thread(target=_end_with, args=(multiprocessing.parent_process(),), daemon=True).start()
 
 
-def _end_with_parent() -> None:
-    parent = multiprocessing.parent_process()
-    assert parent is not None
+def _end_with(parent: multiprocessing.Process) -> None:
     parent.join()
     while True:  # the first signal may only stop the server and devices of the current run
         os.kill(os.getpid(), signal.SIGTERM)

@@ -11,7 +11,7 @@ from study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import ConfigError
 from comlad_lab.study import RunResult
-from comlad_lab.study._cells import Cell, Cells, differ
+from comlad_lab.study._cells import Cell, Cells, differ, with_error
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 FAILED = RunResult(failure="it diverged")
@@ -230,3 +230,21 @@ def test_a_target_is_reached_from_below_if_the_largest_is_best(tmp_path: Path) -
 
     assert means(cells) == [[run.rounds[1]], [run.rounds[1]]]
     assert common.target == 0.9
+
+
+@pytest.mark.parametrize(
+    ("mean", "error", "text"),
+    [
+        (0.74213, 0.0219, "0.742 ± 0.022"),
+        (1.00003, 1e-5, "1.000030 ± 0.000010"),
+        (1234.5, 67.8, "1234 ± 68"),
+        (2e9, 1e9, "(2.0 ± 1.0)e9"),
+        (3.14159e-7, 2e-9, "(3.142 ± 0.020)e-7"),
+        (0.5, 0.0, "0.500 ± 0.000"),
+        (0.0, 0.0, "0.000 ± 0.000"),
+        (0.12345678, math.nan, "0.1235"),
+        (math.inf, 1.0, "not finite"),
+    ],
+)
+def test_rounds_a_mean_to_its_error(mean: float, error: float, text: str) -> None:
+    assert with_error(mean, error) == text

@@ -17,16 +17,14 @@ from study_samples import AXES, made_up, result, study_of
 from comlad.errors import RoundError
 from comlad.experiment import prepare, read_experiment
 from comlad_lab.study import (
-    Changes,
     Report,
-    RunOptions,
     RunResult,
     Study,
     StudyResults,
     _runner,
 )
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._command import run_study, tabulate_runs
+from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import to_latex
 
 PNG = b"\x89PNG"
@@ -224,7 +222,7 @@ class TestFinishedRuns:
         return directories
 
     def test_are_tabulated_by_experiment(self, runs: list[Path], tmp_path: Path) -> None:
-        tabulate_runs(runs, tmp_path / "out")
+        compare_runs(runs, tmp_path / "out")
 
         lines = (tmp_path / "out" / "table.md").read_text().splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| d = 1", "| d = 2"]
@@ -240,7 +238,7 @@ class TestFinishedRuns:
             summary["experiment"]["name"] = "same"
             (copy / "summary.json").write_text(json.dumps(summary))
 
-        tabulate_runs(copies, tmp_path / "out")
+        compare_runs(copies, tmp_path / "out")
 
         lines = (tmp_path / "out" / "table.md").read_text().splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == [f"| {copy}" for copy in copies]
@@ -255,7 +253,7 @@ class TestFinishedRuns:
             summary["experiment"]["name"] = copy.name
             (copy / "summary.json").write_text(json.dumps(summary))
 
-        tabulate_runs(copies, tmp_path / "out")
+        compare_runs(copies, tmp_path / "out")
 
         lines = (tmp_path / "out" / "table.md").read_text().splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| one", "| other"]
@@ -266,18 +264,18 @@ class TestFinishedRuns:
     ) -> None:
         copy = shutil.copytree(runs[0], tmp_path / "copy")
 
-        tabulate_runs([runs[0], copy], tmp_path)
+        compare_runs([runs[0], copy], tmp_path)
 
         rows = read_csv(tmp_path / "results.csv")
         assert [row["experiment"] for row in rows] == [str(runs[0]), str(copy)]
 
     def test_must_have_the_same_seeds(self, runs: list[Path], tmp_path: Path) -> None:
         with raises("mismatch", "seeds"):
-            tabulate_runs(runs[:3], tmp_path / "out")
+            compare_runs(runs[:3], tmp_path / "out")
 
     def test_must_be_there(self, tmp_path: Path) -> None:
         with raises("unreadable"):
-            tabulate_runs([tmp_path], tmp_path / "out")
+            compare_runs([tmp_path], tmp_path / "out")
 
 
 def test_ends_with_an_error_if_every_run_failed(
@@ -287,7 +285,7 @@ def test_ends_with_an_error_if_every_run_failed(
     path = study_samples.written(tmp_path)
 
     with raises("failed", error=RoundError):
-        run_study(path, Changes(["step.learning_rate=1e200"]), RunOptions(jobs=1), out=tmp_path)
+        study_samples.run_study(path, tmp_path, assignments=["step.learning_rate=1e200"], jobs=1)
 
     assert "Failed runs" in (tmp_path / "rules.md").read_text()
 

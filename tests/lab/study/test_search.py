@@ -32,7 +32,6 @@ def search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Searching:
             monkeypatch.setattr(study_samples, "compute", outcome)
         study = study_of(tmp_path, f"[search]\n{tables}")
         results = complete_study(study, tmp_path, RunOptions(1, shard=shard, hidden=True))
-        assert results is not None
         return results
 
     return complete

@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 import tomli_w
 from expected_errors import raises
-from study_samples import AXES, EXPERIMENT, made_up, result, study_of, thread, written
+from study_samples import AXES, EXPERIMENT, made_up, result, run_study, study_of, thread, written
 
 from comlad.experiment import read_experiment
-from comlad_lab.study import Changes, RunOptions, RunResult, StudyResults, _runner, complete_study
-from comlad_lab.study._command import run_study
+from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._file import read_study
-from comlad_lab.study._run_result import Store, result_key, to_json
+from comlad_lab.study._run_result import load_result, result_key, save_result, to_json
 from comlad_lab.study._workers import Job, compute, run_jobs, worker_processes
 
 # An aggregator that kills the first process that calls it.
@@ -102,7 +101,6 @@ def test_reads_the_data_of_the_devices(tmp_path: Path) -> None:
 
     results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
 
-    assert results is not None
     for run in results.runs[()]:
         assert run.failure is None
         assert run.final["loss"] < run.metrics["loss"][0]
@@ -119,7 +117,6 @@ def test_reads_other_data_with_each_seed(tmp_path: Path) -> None:
 
     results = complete_study(read_study(tmp_path / "own.toml"), tmp_path, RunOptions(jobs=1))
 
-    assert results is not None
     first, second = results.runs[()]
     assert first.failure is second.failure is None
     assert first.model_sha256 != second.model_sha256
@@ -160,44 +157,43 @@ class TestKey:
         assert keys[0] == keys[1] != keys[2]
 
 
-class TestStore:
+class TestCache:
     def test_gives_back_what_is_not_finite(self, tmp_path: Path) -> None:
         found = compute(job({**TABLES, "step": {"learning_rate": 1e200}}))
 
-        Store(tmp_path).save("key", TABLES, found)
+        save_result(tmp_path / "key.json", TABLES, found)
 
-        kept = Store(tmp_path).load("key")
+        kept = load_result(tmp_path / "key.json")
         assert kept is not None
         assert repr(kept.metrics) == repr(found.metrics)
         assert to_json(kept) == to_json(found)
 
     def test_ignores_files_that_are_incomplete(self, tmp_path: Path) -> None:
-        store = Store(tmp_path)
-        store.save("key", TABLES, result(loss=[9, 1]))
         file = tmp_path / "key.json"
+        save_result(file, TABLES, result(loss=[9, 1]))
 
         file.write_text(file.read_text()[:-20])
 
-        assert store.load("key") is None
+        assert load_result(file) is None
 
 
 @pytest.mark.usefixtures("one_process")
 class TestRunner:
     def test_computes_no_run_twice(self, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
         path, out = written(tmp_path, AXES), tmp_path / "out"
-        run_study(path, Changes(), RunOptions(shard="1/3"), out=out)
+        run_study(path, out, shard="1/3")
         first = sorted((out / "runs").iterdir())
         assert 0 < len(first) < 8
         assert "shards" in capfd.readouterr().out
         times = [file.stat().st_mtime_ns for file in first]
 
         for shard in ("2/3", "3/3"):
-            run_study(path, Changes(), RunOptions(shard=shard), out=out)
+            run_study(path, out, shard=shard)
 
         assert [file.stat().st_mtime_ns for file in first] == times
         assert len(list((out / "runs").iterdir())) == 8
         assert (out / "table.md").exists()
-        run_study(path, Changes(), RunOptions(), out=out, dry_run=True)
+        run_study(path, out, dry_run=True)
         assert "8 runs, 8 finished" in capfd.readouterr().out
 
     def test_runs_equal_variants_once(self, tmp_path: Path) -> None:
@@ -231,7 +227,7 @@ class TestRunner:
     def test_tries_runs_again_that_could_not_start(self, tmp_path: Path) -> None:
         self.complete(tmp_path)
         file, *_ = (tmp_path / "out" / "runs").iterdir()
-        Store(file.parent).save(file.stem, {}, RunResult(failure="no memory"))
+        save_result(file, {}, RunResult(failure="no memory"))
 
         (runs,) = self.complete(tmp_path).runs.values()
 
@@ -253,7 +249,6 @@ class TestRunner:
     def complete(self, directory: Path, text: str = "") -> StudyResults:
         study = study_of(directory, text)
         results = complete_study(study, directory / "out", RunOptions(jobs=1, hidden=True))
-        assert results is not None
         return results
 
 
@@ -261,10 +256,9 @@ class TestRunner:
 def test_repeats_a_run_whose_process_died(tmp_path: Path) -> None:
     (tmp_path / "rules.py").write_text(FATAL_ONCE)
     fatal = {**TABLES, "aggregator": {"kind": str(tmp_path / "rules.py:FatalOnce")}}
-    results = []
 
     with worker_processes(1) as submit:
-        run_jobs(submit, [job(fatal), job(TABLES)], lambda _, result: results.append(result))
+        results = [result for _, result in run_jobs(submit, [job(fatal), job(TABLES)])]
 
     assert [result.failure for result in results] == [None, None]
     assert (tmp_path / "died").exists()

@@ -1,6 +1,5 @@
 """`comlad bandwidth`: run time-to-accuracy.toml, optionally with custom experiments and links."""
 
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,20 +13,16 @@ from comlad.network import Network
 from comlad_lab.study import Changes, RunOptions, Study, study_file
 from comlad_lab.study._command import finish_study
 
-logger = logging.getLogger(__name__)
-
 
 def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     study = bandwidth_study(**options)
     try:
-        results = finish_study(study, RunOptions(), out, as_json, "comlad bandwidth")
+        finish_study(study, RunOptions(), out, as_json, "comlad bandwidth").log_warnings()
     except ConfigError as error:
         if error.key != "table.value" or options.get("accuracy") is None:
             raise
         message = "--accuracy requires a problem that has an accuracy; pass a loss with --target"
         raise ConfigError(message, key="--accuracy", code="conflict") from error
-    for warning in results.warnings() if results else ():
-        logger.warning("%s", warning)
 
 
 def bandwidth_study(

@@ -23,10 +23,10 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     if as_json or not dashboard:
         finish_study(study, options, out, as_json, "comlad demo")
         return
-    page = local_dashboard()
-    with page.served(None, out):
+    with (page := local_dashboard()).served(None, out):
         print(f"Watch the runs at {page.url}\n", flush=True)
         finish_study(study, options, out, as_json, "comlad demo")
-    if runs := Runner(study, out, options).kept_runs():
+    jobs = Runner(study, out, options).jobs
+    if runs := [job.out for job in jobs if job.out and (job.out / "summary.json").exists()]:
         *others, best = runs
         print(f"dashboard saved as {write_page(best, *others, out=out)}")

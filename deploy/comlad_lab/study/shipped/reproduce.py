@@ -91,9 +91,8 @@ def study_files(figure: str, is_extended: bool) -> list[Path]:
 def _complete(file: Path, changes: Changes, options: RunOptions, out: Path) -> tuple[str, Any]:
     """Complete a study and write its report; return its name and its results as JSON."""
     study = changes.read(file)
-    results = complete_study(study, directory := out / study.name, options)
-    assert results is not None  # there are no shards
-    report = Report(results, changes.command(file))
+    directory = out / study.name
+    report = Report(complete_study(study, directory, options), changes.command(file))
     report.write(directory)
     if not options.hidden:
         report.print(directory)

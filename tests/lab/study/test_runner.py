@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 from study_samples import AXES, study_of
 
-from comlad_lab.study._preflight import confounds
-from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._runner import Runner, RunOptions, confounds
 
 NNM = '[axis.mixing]\nnnm = { aggregator.before = [{ kind = "nnm" }] }\n'
 RULE = '[axis.rule]\nmean = {}\nmedian = { aggregator.kind = "median" }\n'
