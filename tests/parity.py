@@ -8,7 +8,7 @@ from loopback import run_on_loopback
 
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import read_participation
-from comlad_lab.inprocess import run_inprocess
+from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.result_files import Results
 
 __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
@@ -32,7 +32,7 @@ def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> di
 def run_simulated(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process, and return its summary."""
     with Results(out, prepared.experiment, overwrite=True) as results:
-        return run_inprocess(prepared, results, per_process)
+        return run_inprocess(prepared, results, RunSettings(per_process=per_process))
 
 
 def assert_same_run(networked: Path, simulated: Path) -> None:
@@ -48,7 +48,8 @@ def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, prepared.experiment.devices.count, rounds)
     with Results(out.parent / "replayed", prepared.experiment, overwrite=True) as results:
-        model: str = run_inprocess(prepared, results, participation=participation)["model_sha256"]
+        settings = RunSettings(participation=participation)
+        model: str = run_inprocess(prepared, results, settings)["model_sha256"]
     return model
 
 

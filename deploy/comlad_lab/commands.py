@@ -41,11 +41,13 @@ class Command:
 
 def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option:
     """An argument that takes a value. Its default, if any, is appended to the help text."""
-    if settings.get("action") in ("append", "extend"):
-        settings["default"] = []
-    elif "default" in settings:
-        help += " (default: %(default)s)"
+    help += " (default: %(default)s)" if "default" in settings else ""
     return lambda parser: parser.add_argument(name, metavar=metavar, help=help, **settings)
+
+
+def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
+    settings |= {"action": "append", "default": [], "help": f"{help}; may be repeated"}
+    return lambda parser: parser.add_argument(name, metavar=metavar, **settings)
 
 
 def flag(name: str, help: str, dest: str | None = None, action: str = "store_true") -> Option:
@@ -85,7 +87,7 @@ COMMANDS = (
     ),
     Command(
         "run",
-        "comlad_lab.run:run_file",
+        "comlad_lab.run_command:run_file",
         "run an experiment",
         "Run an experiment and write summary.json, rounds.jsonl, model.npy and the resolved "
         "experiment.toml to the output directory.",
@@ -184,14 +186,13 @@ COMMANDS = (
         "latency. Without experiment files, built-in methods train on handwritten digits. Requires "
         "Linux, except with --loopback.",
         option("files", "EXPERIMENT.toml", "one experiment file per method", nargs="*", type=Path),
-        option(
+        repeated(
             "--link",
             "LINK",
             "a profile such as dsl, keys of [network] such as lte,loss=0.01 or uplink=1mbit, or a "
-            "TOML file with a [network] table; may be repeated (default: the experiments' "
+            "TOML file with a [network] table (default: the experiments' "
             "[network], or dsl, lte and satellite)",
             dest="links",
-            action="append",
         ),
         option("--uplink", "RATE[,RATE]...", "short for --link uplink=RATE, once for each rate"),
         option("--downlink", "RATE", "short for --link downlink=RATE; combines with --uplink"),
@@ -223,13 +224,7 @@ COMMANDS = (
         option("--fingerprint", "HEX", "expected for the request (--sign) or the CA (--install)"),
         flag("--list", "list the valid and the revoked certificates"),
         option("--devices", "N", "create keys for the server, N devices and a watcher", type=int),
-        option(
-            "--group",
-            "I-J",
-            "devices that share a certificate, such as 0-4; may be repeated",
-            dest="groups",
-            action="append",
-        ),
+        repeated("--group", "I-J", "devices that share a certificate, such as 0-4", dest="groups"),
         option("--days", "D", "days until the certificates expire (default: 365)", type=int),
         flag("--renew", "with --devices: replace all keys except the authority's"),
         option(
@@ -259,17 +254,16 @@ COMMANDS = (
         option("--devices", "N", "override the device count; the quorum scales with it", type=int),
         option("--byzantine", "B", "override the number of Byzantine devices", type=int),
         option("--experiment", "FILE", "experiment file (default: Com-LAD on digits)", type=Path),
-        option("--set", "TABLE.KEY=VALUE", "override a setting; may be repeated", action="append"),
+        repeated("--set", "TABLE.KEY=VALUE", "override a setting"),
         option("--namespace", "NAME", "Kubernetes namespace", default="comlad"),
         option("--image", "NAME:TAG", "container image of all pods (default: comlad:VERSION)"),
         option("--data", "DATA", "local data on the comlad-data volume, like device-{device}.csv"),
-        option(
+        repeated(
             "--file",
             "FILE",
-            "extra file to include, such as a module that the experiment imports; may be repeated",
+            "extra file to include, such as a module that the experiment imports",
             dest="files",
             type=Path,
-            action="append",
         ),
         option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),
         settings=None,
@@ -283,12 +277,11 @@ COMMANDS = (
         "counts.",
         option("data", "DATA", "a dataset name such as breast-cancer, or a file such as data.csv"),
         _DEVICES,
-        option(
+        repeated(
             "--set",
             "KEY=VALUE",
             "a data option of [problem], such as label, held_out, split=iid, 'sizes=[188,60,35]' "
-            "or data_seed=1; may be repeated",
-            action="append",
+            "or data_seed=1",
         ),
         option("--out", "DIR", "output directory", type=Path, default=Path()),
         flag("--overwrite", "replace existing files"),

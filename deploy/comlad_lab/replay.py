@@ -10,7 +10,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.attacks import StatefulAttack
 from comlad.config import error_context, write_ids
-from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
+from comlad.experiment import Experiment, Prepared, prepare, read_experiment, with_device_data
 from comlad.runs import (
     Participation,
     RoundRecord,
@@ -34,8 +34,6 @@ _SCRIPT_MEMORY = (
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """The result of replaying a run."""
-
     equal: bool  # the replay produced the recorded model
     model_sha256: str
     absences: int  # the missing and rejected replies, which the replay also omitted
@@ -59,7 +57,7 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     """Replay a run whose rounds have all been read; `data` is the value of --data."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
-    totals, file = run.totals, run.directory / "rounds.jsonl"
+    experiment, totals, file = prepared.experiment, run.totals, run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
@@ -77,27 +75,22 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     absences = totals.faults["missing"] + totals.faults["rejected"]
     equal = model == run.ended()["model_sha256"]
     was_networked = any(each.was_networked for each in participation)
-    limitation = _ATTACKER_MEMORY if not equal and was_networked and _remembers(prepared) else ""
-    if not equal and prepared.experiment.uses_scripts:
-        limitation = _SCRIPT_MEMORY
-    return Replay(equal, model, absences, sorted(changed), decoding, limitation)
+    limitation = _ATTACKER_MEMORY if was_networked and attackers_have_state(experiment) else ""
+    limitation = _SCRIPT_MEMORY if experiment.uses_scripts else limitation
+    return Replay(equal, model, absences, sorted(changed), decoding, "" if equal else limitation)
 
 
-def _remembers(prepared: Prepared) -> bool:
-    """Return True if attackers have a state, or simulate that of the honest devices."""
-    attack = prepared.experiment.attack
-    is_omniscient = getattr(attack, "uses_honest_vectors", False)
-    simulates = is_omniscient and prepared.method.state.on_devices
-    return isinstance(attack, StatefulAttack) or bool(simulates)
+def attackers_have_state(experiment: Experiment) -> bool:
+    """Return True if attackers have their own state, or simulate that of the honest devices."""
+    is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
+    simulates = is_omniscient and experiment.device_state.on_devices
+    return isinstance(experiment.attack, StatefulAttack) or bool(simulates)
 
 
 def with_recorded_data(
     prepared: Prepared, source: str, participation: Sequence[Participation]
 ) -> Prepared:
-    """Load the device data for a replay.
-
-    Devices without any accepted reply need no data, since they may never have connected.
-    """
+    """Load the data of the devices with an accepted reply; the others may never have connected."""
     count = prepared.experiment.devices.count
     devices = {device for each in participation for device in each.accepted(count)}
     reporting = frozenset(device for each in participation for device in each.held_out) & devices

@@ -1,38 +1,28 @@
-"""`comlad run`: run an experiment in this process, or as a server and device processes."""
+"""Run an experiment with either engine: in this process, or as a server and device processes."""
 
-import json
 import logging
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
-from comlad.attacks import StatefulAttack
-from comlad.config import error_context, require
-from comlad.engine import describe_participants, process_groups
-from comlad.errors import ConfigError
+from threadpoolctl import threadpool_limits
+
+from comlad.audit import Auditor
+from comlad.engine import process_groups
+from comlad.errors import RoundError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import (
-    Prepared,
-    describe_filled_in,
-    prepare,
-    read_experiment_file,
-    run_warnings,
-    with_device_data,
-)
-from comlad.problems import NeuralNetwork
-from comlad.runs import Participation, check_steps
+from comlad.experiment import Prepared, run_warnings, with_device_data
+from comlad.runs import Participation
+from comlad.session import Simulation
 from comlad_deploy.processes import Watch, run_processes
-from comlad_lab.inprocess import has_large_device_states, run_inprocess
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
-from comlad_lab.progress import progress
-from comlad_lab.replay import describe_decoding, participation_in, undecoded_in, with_recorded_data
+from comlad_lab.replay import attackers_have_state, with_recorded_data
 from comlad_lab.scripts import running_scripts
-from comlad_lab.text import describe_summary
-from comlad_lab.view.browser import open_browser
-from comlad_lab.view.track import Kind, check_installed, tracked
+from comlad_server.audit_files import write_audit
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
 from comlad_server.checkpoints import (
     Checkpoint,
@@ -41,112 +31,44 @@ from comlad_server.checkpoints import (
     with_checkpoint_scales,
 )
 from comlad_server.dashboard import Dashboard
-from comlad_server.output_directory import check_no_results, default_directory, finished_summary
-from comlad_server.result_files import Results
+from comlad_server.output_directory import check_no_results, finished_summary
+from comlad_server.result_files import Results, versions
 
 logger = logging.getLogger(__name__)
 
 Engine = Literal["processes", "inprocess"]
 
 _DASHBOARD_ADDRESS = "127.0.0.1:0"
+_LARGE_STATES_BYTES = 10**8
 
 
 @dataclass(frozen=True, slots=True)
 class RunSettings:
-    """How an experiment is run; most fields are options of `comlad run`.
-
-    Args:
-        checkpoint_every: With 0, no checkpoints are written.
-        dashboard: Serve the dashboard on localhost; the "page" event contains its URL.
-        strict: End the run if the training script of any device fails.
-        participation: The missing and rejected replies of a recorded run, for an in-process replay.
-    """
+    """How an experiment is run; most fields are options of `comlad run`."""
 
     engine: Engine = "inprocess"
     per_process: int = 1
-    checkpoint_every: int = 0
+    data: str | None = None
+    report: bool = False
+    checkpoint_every: int = 0  # 0 disables checkpoints
     resume: bool = False
     resume_from: Path | None = None
     overwrite: bool = False
     keys: Path | None = None
-    dashboard: bool = False
-    strict: bool = False
-    participation: Sequence[Participation] | None = None
+    dashboard: bool = False  # served on localhost; the "page" event contains its URL
+    strict: bool = False  # end the run if the training script of any device fails
+    participation: Sequence[Participation] | None = None  # of the recorded run to replay
 
 
-def run_file(
-    path: Path,
-    *,
-    assignments: Sequence[str],
-    data: str | None,
-    report: bool,
-    out: Path | None,
-    as_json: bool,
-    replay: Path | None,
-    track: Kind | None,
-    **options: Any,
-) -> None:
-    """Run an experiment file and print its summary; `options` are fields of `RunSettings`."""
-    for name in ("per_process", "checkpoint_every"):
-        key = f"--{name.replace('_', '-')}"
-        require(options[name] >= 1, key, options[name], "must be at least 1")
-    options["resume"] |= options["resume_from"] is not None
-    settings = RunSettings(**options)
-    for key, is_conflict, required in (
-        ("--replay", replay and settings.engine != "inprocess", "--engine inprocess"),
-        ("--report", report and data is None, "--data"),
-        ("--keys", settings.keys and settings.engine != "processes", "--engine processes"),
-    ):
-        if is_conflict:
-            raise ConfigError(f"{key} requires {required}", key=key, code="conflict")
-    if track is not None:
-        check_installed(track, "--track")
-    experiment = read_experiment_file(path, assignments)
-    with error_context(f"{path}:"):
-        prepared = prepare(experiment)
-    name, rounds = experiment.name, experiment.rounds
-    out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
-    undecoded = None
-    if replay is not None:
-        with error_context("--replay"):
-            recorded = participation_in(replay, experiment.devices.count, rounds)
-        settings = replace(settings, participation=recorded)
-        undecoded = undecoded_in(replay, rounds)
-    prepared = ready_to_run(prepared, out, settings, data, report=report)
-    if not as_json:
-        _print_setup(prepared)
-    with tracked(track, out, hidden=as_json) as start_tracker:
-        is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-        with progress(name, rounds, as_json, is_slow) as show:
-
-            def watch(event: dict[str, Any]) -> None:
-                start_tracker()
-                if event["event"] == "page":
-                    if not as_json:
-                        print(f"dashboard: {event['url']}", flush=True)
-                    open_browser(event["url"])
-                show(event)
-
-            summary = run_prepared(prepared, out, settings, watch)
-        if undecoded is not None:
-            replayed = undecoded_in(out / "rounds.jsonl", rounds)
-            if difference := describe_decoding(undecoded, replayed):
-                logger.warning("%s", difference)
-        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
-    check_steps(summary)
-
-
-def ready_to_run(
-    prepared: Prepared, directory: Path, settings: RunSettings, data: str | None, *, report: bool
-) -> Prepared:
+def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> Prepared:
     """Load the checkpoint's scales and the devices' data, check the run, and log its warnings."""
-    recorded = settings.participation
+    data, recorded = settings.data, settings.participation
     if settings.resume:
         prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
     if data is not None and recorded is not None:
         prepared = with_recorded_data(prepared, data, recorded)
     elif data is not None:
-        prepared = with_local_data(prepared, data, report=report)
+        prepared = with_local_data(prepared, data, report=settings.report)
     prepared.check_device_data()
     weights = prepared.check_weights() if recorded is None else []  # a replay has recorded weights
     for warning in (*run_warnings(prepared), *weights):
@@ -215,36 +137,99 @@ def _run_networked(
 def _run_simulated(
     prepared: Prepared, out: Path, settings: RunSettings, watch: Watch, resumed: Checkpoint | None
 ) -> dict[str, Any]:
-    experiment, every = prepared.experiment, settings.checkpoint_every
+    experiment = prepared.experiment
     prepared.device_group()  # rejects `[attack] command` before anything is written
     if settings.participation is None:
         if prepared.fleet is not None:
             prepared.fleet.network.links(experiment.devices.count)  # checks the traces
         for warning in experiment.simulation_warnings():
             logger.warning("%s", warning)
-    checkpoints = Checkpoints(out, prepared, every) if every else None
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
     with (
         ExitStack() as pages,  # exits last, when signals are no longer deferred
-        defer_interrupts() as check_signals,
-        running_scripts(prepared, check_signals, strict=settings.strict),
+        defer_interrupts() as check,  # raises if a signal has arrived
+        running_scripts(prepared, check, strict=settings.strict),
         Results(out, experiment, resumed, settings.resume, overwrite=settings.overwrite) as results,
     ):
         if settings.dashboard:
             _serve_dashboard(pages, out, watch)
-        summary = run_inprocess(
-            prepared,
-            results,
-            settings.per_process,
-            watch,
-            participation=settings.participation,
-            checkpoints=checkpoints,
-            resumed=resumed,
-            before_round=check_signals,
-        )
+        summary = run_inprocess(prepared, results, settings, resumed, watch, before_round=check)
         _drop_large_states(prepared, out, summary)
         return summary
+
+
+def run_inprocess(
+    prepared: Prepared,
+    results: Results,
+    settings: RunSettings,
+    resumed: Checkpoint | None = None,
+    watch: Watch = lambda _: None,
+    *,
+    before_round: Callable[[], None] = lambda: None,
+) -> dict[str, Any]:
+    """Simulate the remaining rounds. The results are written even if the run fails."""
+    every, per_process = settings.checkpoint_every, settings.per_process
+    checkpoints = Checkpoints(results.directory, prepared, every) if every else None
+    start = None if resumed is None else resumed.snapshot
+    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
+        simulation = Simulation(
+            prepared, per_process=per_process, participation=settings.participation, snapshot=start
+        )
+        session = simulation.session
+        started = time.perf_counter() - (0.0 if resumed is None else resumed.totals["seconds"])
+
+        def save_checkpoint(at_the_end: bool = False) -> None:
+            # The run may have ended in the middle of a round, or before the round was written.
+            complete = session.is_resumable and simulation.recorded == results.rounds
+            if checkpoints is not None and complete and checkpoints.due(results.rounds, at_the_end):
+                totals = {"seconds": time.perf_counter() - started}
+                omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
+                snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+                checkpoint = Checkpoint(snapshot, results.rounds_bytes(), totals)
+                try:
+                    results.sync()
+                    checkpoints.save(checkpoint)
+                except OSError as error:
+                    logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
+
+        try:
+            while not session.is_over:
+                before_round()
+                round_started = time.perf_counter()
+                closed = simulation.run_round()
+                record = simulation.record(closed, time.perf_counter() - round_started)
+                for auditor in (hook for hook in session.hooks if isinstance(hook, Auditor)):
+                    for finding in write_audit(results.directory, auditor):
+                        logger.warning("%s", finding.sentence)
+                results.add_round(record)
+                if (rollback := record.participation.rollback) is not None:
+                    logger.warning("%s", rollback.sentence)
+                    watch({"event": "rollback", **rollback._asdict()})
+                watch({"event": "round", **record.progress()})
+                save_checkpoint()
+            save_checkpoint(at_the_end=True)  # a resumed run receives the final reports again
+            simulation.finish()
+        except RoundError as error:
+            session.failure = error
+        except BaseException as error:
+            interrupted = isinstance(error, KeyboardInterrupt)
+            session.failure = RoundError("interrupted" if interrupted else f"failed: {error}")
+            raise
+        finally:
+            save_checkpoint(at_the_end=True)
+            summary = session.summary("inprocess", time.perf_counter() - started, versions())
+            results.finish_run(prepared, session, summary)
+    if session.failure is not None:
+        raise session.failure
+    return summary
+
+
+def _has_large_states(prepared: Prepared) -> bool:
+    """Return True if the devices' optimizer states are too large to keep after a run finishes."""
+    method = prepared.method
+    size = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
+    return method.state.has_optimizer and size > _LARGE_STATES_BYTES
 
 
 def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
@@ -255,39 +240,24 @@ def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
 
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
     """After a finished run, delete the device states and the downlink model if they are large."""
-    if "stopped" not in summary and has_large_device_states(prepared):
+    if "stopped" not in summary and _has_large_states(prepared):
         remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])
-
-
-def _print_setup(prepared: Prepared) -> None:
-    experiment = prepared.experiment
-    texts = {"data": prepared.describe_data(), "devices": describe_participants(experiment.devices)}
-    lines = [f"{label}: {text}" for label, text in texts.items() if text]
-    privacy = [f"privacy: {line}" for line in prepared.describe_privacy()]
-    for line in (*lines, *describe_filled_in(experiment), *privacy):
-        print(line, flush=True)
 
 
 def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     """Warn if a resumed run lacks device state that affects the model."""
     experiment, lost = prepared.experiment, []
-    estimator, attack = experiment.estimator, experiment.attack
     if (state := experiment.device_state).has_optimizer:
         lost.append("[local] optimizer")
     elif not state.is_recoverable:
-        lost.append(f"[estimator] {ESTIMATORS.kind_of(estimator)}")
-    simulates = getattr(attack, "uses_honest_vectors", False) and state.on_devices
-    if experiment.devices.byzantine_count and (simulates or isinstance(attack, StatefulAttack)):
+        lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
+    if experiment.devices.byzantine_count and attackers_have_state(experiment):
         lost.append("[attack]")
     hint = "to keep that state, start and resume the run with --engine inprocess"
-    if has_large_device_states(prepared):
+    if _has_large_states(prepared):
         hint = "large states are kept only for unfinished runs resumed with the same --engine"
     if lost and round < experiment.rounds:
-        logger.warning(
-            "resumed after %d rounds without the devices' %s state, so the model may differ from "
-            "an uninterrupted run; %s",
-            round,
-            " and ".join(lost),
-            hint,
-        )
+        without = f"without the devices' {' and '.join(lost)} state"
+        effect = "the model may differ from an uninterrupted run"
+        logger.warning("resumed after %d rounds %s, so %s; %s", round, without, effect, hint)

@@ -11,8 +11,6 @@ if TYPE_CHECKING:  # rich is optional
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Headings and rows of text."""
-
     columns: Sequence[str]  # line breaks in these headings apply only to terminals
     rows: Sequence[Sequence[str]]
     text_columns: int = 1  # the left-aligned columns; the remaining ones hold numbers

@@ -22,7 +22,7 @@ from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.processes import device_processes, run_processes
 from comlad_lab import cli
-from comlad_lab.inprocess import run_inprocess
+from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.result_files import Results
 
 try:
@@ -145,7 +145,7 @@ class TestBytesByLayer:
 @pytest.mark.long
 def test_gives_the_results_of_the_simulation(run: Run, tmp_path: Path) -> None:
     with Results(tmp_path, run.prepared.experiment) as results:
-        alone = run_inprocess(run.prepared, results)
+        alone = run_inprocess(run.prepared, results, RunSettings())
 
     assert run.summary["model_sha256"] == alone["model_sha256"]
     for direction in ("up", "down"):

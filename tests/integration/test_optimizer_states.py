@@ -94,7 +94,7 @@ def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("comlad_lab.inprocess._LARGE_STATES_BYTES", 0)
+    monkeypatch.setattr("comlad_lab.run._LARGE_STATES_BYTES", 0)
     prepared = prepare(read_experiment(exchanging()))
 
     run_prepared(prepared, tmp_path, RunSettings(engine, 5, checkpoint_every=50))

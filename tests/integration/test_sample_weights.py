@@ -14,7 +14,7 @@ from comlad.runs import read_participation
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_device import _client
 from comlad_device.connection import ServerRefusedError
-from comlad_lab.inprocess import run_inprocess
+from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.result_files import Results
 
 pytestmark = pytest.mark.integration
@@ -53,7 +53,8 @@ def replayed(experiment: Prepared, out: Path, rounds: int) -> str:
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, 4, rounds)
     with Results(out.parent / "replayed", experiment.experiment) as results:
-        model: str = run_inprocess(experiment, results, participation=participation)["model_sha256"]
+        settings = RunSettings(participation=participation)
+        model: str = run_inprocess(experiment, results, settings)["model_sha256"]
     return model
 
 

@@ -17,3 +17,18 @@ def test_cuts_nothing_off_on_a_narrow_terminal(width: int) -> None:
     text = console.file.getvalue()  # type: ignore[attr-defined]
     assert all(word in text for word in ("compressor", "trimmed", "mean", *numbers))
     assert console.width == width
+
+
+def test_wraps_long_headings_to_keep_the_columns_apart() -> None:
+    headings = ["method", "loss", "uplink bytes", "saving", "payload bits", "payload bits bound"]
+    table = Table(headings, [["digits", "0.1234", "2.61 MB", "0.5000", "64.00", "64.00"]])
+    console = Console(file=io.StringIO(), width=70)
+
+    table.print(console)
+
+    lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
+    assert [line.rstrip() for line in lines[:3]] == [
+        "                                          payload",
+        "                 uplink          payload     bits",
+        "method    loss    bytes  saving     bits    bound",
+    ]

@@ -14,7 +14,7 @@ from samples import fresh_rng, small
 from comlad.experiment import Prepared
 from comlad.problems import Data
 from comlad.session import Session
-from comlad_lab.inprocess import run_inprocess
+from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.result_files import Results
 
@@ -283,9 +283,9 @@ class TestALargeModel:
 
     def run(self, out: Path, rounds: int) -> bytes:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")
-        resumed, checkpoints = find_checkpoint(out, prepared), Checkpoints(out, prepared, 1)
+        resumed = find_checkpoint(out, prepared)
         with Results(out, prepared.experiment, resumed) as results:
-            run_inprocess(prepared, results, checkpoints=checkpoints, resumed=resumed)
+            run_inprocess(prepared, results, RunSettings(checkpoint_every=1), resumed)
         return (out / "model.npy").read_bytes()
 
     def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:

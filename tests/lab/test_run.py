@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from samples import small
 
 from comlad.runs import model_sha256
-from comlad_lab.inprocess import run_inprocess
+from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.result_files import Results
 
 
@@ -24,7 +24,7 @@ def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:
 
     prepared = replace(small("rounds=5"), evaluated=SimpleNamespace(evaluate=evaluate))
     with Results(tmp_path, prepared.experiment) as results, pytest.raises(StopIteration):
-        run_inprocess(prepared, results)
+        run_inprocess(prepared, results, RunSettings())
 
     summary = json.loads((tmp_path / "summary.json").read_text("utf-8"))
     assert summary["rounds"] == 2

@@ -1,0 +1,351 @@
+"""The Python API for experiments and studies. Import these names from `comlad`."""
+
+import json
+import logging
+import os
+import sys
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import is_dataclass
+from functools import cached_property
+from html import escape
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, get_args
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation import Aggregation
+from comlad.config import invalid, require, unknown
+from comlad.errors import ConfigError, RoundError
+from comlad.experiment import (
+    changed_tables,
+    describe_filled_in,
+    prepare,
+    read_experiment,
+    read_experiment_file,
+)
+from comlad.process.threads import restoring_torch_threads
+from comlad.results import data_frame
+from comlad.runs import RunReader, check_steps, metrics_from_json
+from comlad_lab.commands import STUDY_PACKAGES, require_packages
+from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
+from comlad_lab.listing import REGISTRIES
+from comlad_lab.progress import progress as shown_progress
+from comlad_lab.run import Engine, RunSettings, ready_to_run, run_prepared
+from comlad_lab.text import describe_summary
+from comlad_server.output_directory import BEST
+
+if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
+    from pandas import DataFrame
+
+    from comlad_lab.figures import StyledFigure
+    from comlad_lab.study import Report
+
+__all__ = ["FinishedRun", "FinishedStudy", "run", "study"]
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def _short_errors() -> Iterator[None]:
+    """Re-raise a ConfigError without its long chain of context errors."""
+    try:
+        yield
+    except ConfigError as error:
+        cause = error.__cause__
+        while isinstance(cause, ConfigError):
+            cause = cause.__cause__
+        raise ConfigError(str(error), key=error.key, code=error.code) from cause
+
+
+@_short_errors()
+@restoring_torch_threads()
+def run(
+    experiment: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None = None,
+    *,
+    engine: Engine = "inprocess",
+    data: str | None = None,
+    report: bool = False,
+    out: str | os.PathLike[str] | None = None,
+    start_from: str | os.PathLike[str] | None = None,
+    resume: bool = False,
+    overwrite: bool = False,
+    progress: bool = True,
+    on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
+) -> "FinishedRun":
+    """Run an experiment. It produces the same model as `comlad run`.
+
+    Args:
+        experiment: A file, or its tables as a dict. Components may be objects, such as `Krum()`.
+        changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
+        engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
+        data: The devices' local data, such as "hospital-{device}.csv".
+        report: Make honest devices hold out part of `data`, and report their metrics on it.
+        out: The directory for results and checkpoints. By default, no files are kept.
+        start_from: A run directory or a .npy file with the initial model.
+        resume: Continue the run in `out` from its last checkpoint.
+        overwrite: Replace the results in `out` instead of raising an error.
+        progress: Show a progress bar in a notebook or terminal.
+        on_round: Called after each evaluation with the number of rounds and the metrics. If it
+            raises, the run ends and the exception propagates. Requires the in-process engine.
+
+    Raises:
+        ConfigError: The experiment or an argument is invalid.
+        RoundError: The run diverged, a round had too few replies, or every round was skipped.
+        ComladError: With engine="processes", a process failed for any reason.
+    """
+    require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
+    if resume and out is None:
+        raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
+    if report and data is None:
+        raise ConfigError("report=True requires data=PATH", key="data", code="missing")
+    if start_from is not None:
+        changes = {**(changes or {}), "start_from": Path(start_from)}
+    is_local = engine == "inprocess"
+    if on_round and not is_local:
+        raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
+    changed = _assignments(changes, is_local)
+    if isinstance(experiment, Mapping):
+        tables = changed_tables(_plain(experiment, is_local), changed, Path.cwd())
+        prepared = prepare(read_experiment(tables, Path.cwd()))
+    else:
+        prepared = prepare(read_experiment_file(Path(experiment), changed))
+    every = 0 if out is None else 50  # as in `comlad run`
+    settings = RunSettings(
+        engine, data=data, report=report, checkpoint_every=every, resume=resume, overwrite=overwrite
+    )
+    prepared = ready_to_run(prepared, Path(out or ""), settings)
+    for line in describe_filled_in(prepared.experiment) if progress else ():
+        print(line, file=sys.stderr)
+    with (
+        TemporaryDirectory(prefix="comlad-") as scratch,
+        shown_progress(prepared.experiment.name, prepared.experiment.rounds, not progress) as show,
+    ):
+
+        def watch(event: dict[str, Any]) -> None:
+            show(event)
+            if on_round and event["event"] == "round" and (metrics := metrics_from_json(event)):
+                on_round(event["round"] + 1, metrics)
+
+        directory = Path(scratch if out is None else out)
+        run_prepared(prepared, directory, settings, watch)
+        classes = count_classes(prepared.experiment, prepared.all_data)
+        finished = FinishedRun(directory, prepared.describe_data(), classes)
+    check_steps(finished.summary)
+    for warning in finished.summary.get("warnings", ()):
+        logger.warning("%s", warning)
+    return finished
+
+
+@_short_errors()
+@restoring_torch_threads()
+def study(
+    study: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None = None,
+    *,
+    seeds: int | None = None,
+    out: str | os.PathLike[str] | None = None,
+    jobs: int | None = None,
+    on: str | None = None,
+    pdf: bool = False,
+    progress: bool = True,
+) -> "FinishedStudy":
+    """Compute the missing runs of a study and write its report, like `comlad study`.
+
+    Args:
+        study: A file, the name of a built-in study, or its tables as a dict.
+        changes: Overrides of the experiment by key, as with --set: `{"rounds": 50}`.
+        seeds: The number of seeds (default: as in the study).
+        out: The output directory; finished runs in it are reused (default: out/NAME).
+        jobs: The number of runs to compute in parallel (default: one per core).
+        on: The address of a Dask cluster that computes the runs, as "dask://HOST:PORT".
+        pdf: Also write the figures as PDF.
+        progress: Show a progress bar.
+
+    Raises:
+        ConfigError: The study or an argument is invalid, or the `lab` extra is not installed.
+        RoundError: Every run failed.
+    """
+    require_packages(*STUDY_PACKAGES)
+    from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
+
+    source = _plain(study, False) if isinstance(study, Mapping) else find_study(Path(study))
+    read = Changes(_assignments(changes, False), seeds, pdf=pdf).read_checked(source)
+    directory = Path("out", read.name) if out is None else Path(out)
+    report = Report(complete_study(read, directory, RunOptions(jobs, on, hidden=not progress)))
+    report.write(directory)
+    report.results.log_warnings()
+    if not report.results.finished:
+        raise RoundError("\n".join(["every run failed:", *report.failures()]))
+    return FinishedStudy(directory.absolute(), report)
+
+
+class FinishedRun:
+    """The results of `comlad.run`, in memory.
+
+    Attributes:
+        metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
+        site_metrics: The latest metrics that each device reported, by device id.
+        best_model: The model that [evaluation] minimize or maximize selected, if any.
+        model: The final model, shape (Q,); float64, or float32 for a neural network.
+        buffers: Its buffers, such as BatchNorm statistics, shape (B,); empty if it has none.
+        summary: The contents of summary.json.
+    """
+
+    def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
+        reader = RunReader(directory)
+        self._rows = reader.rows()
+        self._data, self._classes = data, classes
+        self.metrics: dict[str, float] = {
+            name: np.nan if value is None else value
+            for name, value in reader.totals.all_metrics.items()
+        }
+        self.model: NDArray[np.float64] = np.load(directory / "model.npy")
+        saved = directory / "buffers.npy"
+        self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
+        self.summary: dict[str, Any] = reader.ended()
+        claims = enumerate(reader.totals.claimed)
+        self.site_metrics = {i: dict(each["metrics"]) for i, each in claims if "metrics" in each}
+        self.best_model: NDArray[np.float64] | None = None
+        if "best" in self.summary:
+            self.best_model = np.load(directory / BEST / "model.npy")
+
+    @cached_property
+    def rounds(self) -> "DataFrame":
+        """One row per round, with the columns of `comlad.results.load`. Requires pandas."""
+        return data_frame(self._rows)
+
+    def figure(self, *metrics: str) -> "StyledFigure":
+        """Plot the given metrics (default: all) over the rounds."""
+        require_packages("matplotlib")
+        from comlad_lab.figures import COLORS, drawing
+
+        names = metrics or [*self.metrics] or ["loss"]
+        with drawing(4.4 * len(names), 2.8) as figure:
+            figure.subplots_adjust(wspace=0.28)
+            for number, name in enumerate(names, 1):
+                if name not in self.metrics:
+                    raise unknown("metric", name, self.metrics)
+                points = np.array([(row["rounds"], row.get(name)) for row in self._rows], float)
+                axes = figure.add_subplot(1, len(names), number, xlabel="rounds", ylabel=name)
+                axes.plot(*points[np.isfinite(points[:, 1])].T, color=COLORS[3])
+        return figure
+
+    def class_histogram(self) -> "StyledFigure":
+        """Plot the class distribution of each device. The data must have class labels."""
+        require_packages("matplotlib")
+        return draw_histograms({"": self._classes})
+
+    def __repr__(self) -> str:
+        return (f"data: {self._data}\n" if self._data else "") + describe_summary(self.summary)
+
+    def _repr_html_(self) -> str:
+        html = f"<pre>{escape(repr(self))}</pre>"
+        if self.metrics and find_spec("matplotlib"):
+            png = b64encode(self.figure()._repr_png_()).decode()
+            html += f'<img alt="metrics over rounds" src="data:image/png;base64,{png}">'
+        return html
+
+
+class FinishedStudy:
+    """The results of `comlad.study`; `directory` contains its report, tables and figures."""
+
+    def __init__(self, directory: Path, report: "Report") -> None:
+        self.directory, self._report = directory, report
+
+    @cached_property
+    def runs(self) -> "DataFrame":
+        """One row per run, as in results.csv. Requires pandas."""
+        return data_frame(self._report.run_rows())
+
+    @cached_property
+    def table(self) -> "DataFrame":
+        """One row per table cell with its mean and errors, as in table.csv. Requires pandas."""
+        return data_frame(self._report.cell_rows())
+
+    def latex(self) -> str:
+        """The tables in LaTeX, as in table.tex. They require the booktabs package."""
+        return self._report.latex()
+
+    def figure(self, name: str = "curves") -> "StyledFigure":
+        """Draw one of the study's figures, given its file name without the extension."""
+        return self._report.figure(name)
+
+    def _repr_markdown_(self) -> str:
+        lines = self._report.page(level=4).split("\n\n")
+        return "\n\n".join(line for line in lines if not line.startswith("!["))
+
+    __repr__ = _repr_markdown_
+
+
+def _plain(value: Any, is_local: bool, key: str = "") -> Any:
+    """Convert a value to its TOML equivalent, dropping keys whose value is None.
+
+    The `key` determines the family of a component such as `Krum()`. If all runs happen in this
+    process (`is_local`), a component may be of any class.
+    """
+    if isinstance(value, Aggregation):
+        return _plain(value.rule, is_local, key) | _plain({"before": value.before}, is_local)
+    if isinstance(value, Mapping):
+        return {str(k): _plain(v, is_local, str(k)) for k, v in value.items() if v is not None}
+    if isinstance(value, list | tuple | range):
+        return [_plain(item, is_local, key) for item in value]
+    if isinstance(value, os.PathLike):
+        return str(Path(value).absolute())
+    if isinstance(value, np.generic | np.ndarray):
+        return value.tolist()
+    return value if isinstance(value, str | int | float) else _component_table(value, is_local, key)
+
+
+def _assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]:
+    """Convert overrides such as {"step.learning_rate": 0.1} to --set assignments.
+
+    As in a study axis, a dict without a `kind` changes only the keys that it contains.
+    """
+    found: list[str] = []
+    for key, value in (changes or {}).items():
+        if value is None:
+            message = f"{key} cannot be set to None; to unset it, remove it from the experiment"
+            raise ConfigError(message, key=key)
+        if isinstance(value, Mapping) and not value.keys() & {"kind", "command"}:
+            found += _assignments({f"{key}.{k}": v for k, v in value.items()}, is_local)
+        else:
+            found.append(f"{key}={_inline(_plain(value, is_local, key))}")
+    return found
+
+
+def _component_table(component: Any, is_local: bool, key: str) -> Any:
+    name = key.rpartition(".")[2]
+    registry = REGISTRIES.get("preaggregators" if name == "before" else f"{name}s")
+    if registry is None:
+        hint = 'pass a function as "./FILE.py:NAME"'
+        raise invalid(key, component, "must be a TOML-compatible value", hint, code="wrong-type")
+    if isinstance(component, type) or not is_dataclass(component):
+        raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
+    registry.admit(component)
+    table, class_name = _plain(registry.write(component), is_local), type(component).__name__
+    if not is_local and table["kind"] in registry.admitted:
+        fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
+        message = f"{key}: other processes cannot import {class_name}; {fix}"
+        raise ConfigError(message, key=key, code="conflict")
+    # The run rebuilds the component from the table, which contains only the dataclass fields.
+    for name, value in getattr(component, "__dict__", {}).items():
+        is_setting = name not in table and isinstance(value, int | float | str | np.generic)
+        if is_setting and repr(getattr(registry.read(table), name, None)) != repr(value):
+            message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
+            raise ConfigError(message, key=f"{key}.{name}")
+    return table
+
+
+def _inline(value: Any) -> str:
+    """Format a value as single-line TOML; tomli_w cannot write inline tables."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_inline(k)} = {_inline(v)}" for k, v in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_inline, value))}]"
+    return repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)

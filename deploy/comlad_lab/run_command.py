@@ -1,0 +1,92 @@
+"""`comlad run`: run an experiment file, show its progress and print its summary."""
+
+import json
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from comlad.config import error_context, require
+from comlad.engine import describe_participants
+from comlad.errors import ConfigError
+from comlad.experiment import Prepared, describe_filled_in, prepare, read_experiment_file
+from comlad.problems import NeuralNetwork
+from comlad.runs import check_steps
+from comlad_lab.progress import progress
+from comlad_lab.replay import describe_decoding, participation_in, undecoded_in
+from comlad_lab.run import RunSettings, ready_to_run, run_prepared
+from comlad_lab.text import describe_summary
+from comlad_lab.view.browser import open_browser
+from comlad_lab.view.track import Kind, check_installed, tracked
+from comlad_server.output_directory import default_directory
+
+logger = logging.getLogger(__name__)
+
+
+def run_file(
+    path: Path,
+    *,
+    assignments: Sequence[str],
+    out: Path | None,
+    replay: Path | None,
+    track: Kind | None,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Run an experiment file and print its summary; `options` are fields of `RunSettings`."""
+    for name in ("per_process", "checkpoint_every"):
+        key = f"--{name.replace('_', '-')}"
+        require(options[name] >= 1, key, options[name], "must be at least 1")
+    options["resume"] |= options["resume_from"] is not None
+    settings = RunSettings(**options)
+    for key, is_conflict, required in (
+        ("--replay", replay and settings.engine != "inprocess", "--engine inprocess"),
+        ("--report", settings.report and settings.data is None, "--data"),
+        ("--keys", settings.keys and settings.engine != "processes", "--engine processes"),
+    ):
+        if is_conflict:
+            raise ConfigError(f"{key} requires {required}", key=key, code="conflict")
+    if track is not None:
+        check_installed(track, "--track")
+    experiment = read_experiment_file(path, assignments)
+    with error_context(f"{path}:"):
+        prepared = prepare(experiment)
+    name, rounds = experiment.name, experiment.rounds
+    out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
+    if replay is not None:
+        with error_context("--replay"):
+            recorded = participation_in(replay, experiment.devices.count, rounds)
+        settings = replace(settings, participation=recorded)
+        undecoded = undecoded_in(replay, rounds)  # before the run, which may overwrite the file
+    prepared = ready_to_run(prepared, out, settings)
+    if not as_json:
+        _print_setup(prepared)
+    with tracked(track, out, hidden=as_json) as start_tracker:
+        is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
+        with progress(name, rounds, as_json, is_slow) as show:
+
+            def watch(event: dict[str, Any]) -> None:
+                start_tracker()
+                if event["event"] == "page":
+                    if not as_json:
+                        print(f"dashboard: {event['url']}", flush=True)
+                    open_browser(event["url"])
+                show(event)
+
+            summary = run_prepared(prepared, out, settings, watch)
+        if replay is not None:
+            replayed = undecoded_in(out / "rounds.jsonl", rounds)
+            if difference := describe_decoding(undecoded, replayed):
+                logger.warning("%s", difference)
+        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
+    check_steps(summary)
+
+
+def _print_setup(prepared: Prepared) -> None:
+    experiment = prepared.experiment
+    texts = {"data": prepared.describe_data(), "devices": describe_participants(experiment.devices)}
+    lines = [f"{label}: {text}" for label, text in texts.items() if text]
+    privacy = [f"privacy: {line}" for line in prepared.describe_privacy()]
+    for line in (*lines, *describe_filled_in(experiment), *privacy):
+        print(line, flush=True)
