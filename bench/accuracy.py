@@ -43,15 +43,13 @@ def _accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
     experiment = read_experiment(tables)
     f, data = experiment.devices.byzantine_count, experiment.problem.load(1, seed)
     import_module("byzfl.utils.misc").set_random_seed(seed)
-    distributor = import_module("byzfl.fed_framework").DataDistributor(
-        {
-            "data_distribution_name": "gamma_similarity_niid",
-            "distribution_parameter": tables["problem"]["similarity"],
-            "nb_honest": experiment.devices.count - f,
-            "data_loader": random_split(_dataset(data.train), [1.0])[0],
-            "batch_size": experiment.sampling.batch_size,
-        }
-    )
+    split = {
+        "data_distribution_name": "gamma_similarity_niid",
+        "distribution_parameter": tables["problem"]["similarity"],
+        "nb_honest": experiment.devices.count - f,
+        "data_loader": random_split(_dataset(data.train), [1.0])[0],
+        "batch_size": experiment.sampling.batch_size,
+    }
     settings = {
         "model_name": "digits",
         "loss_name": "CrossEntropyLoss",
@@ -59,7 +57,8 @@ def _accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
         "test_loader": DataLoader(_dataset(data.held_out), 128),
         **tables["step"],
     }
-    training = Training(distributor.split_data(), aggregator, attack, f, settings)
+    loaders = import_module("byzfl.fed_framework").DataDistributor(split).split_data()
+    training = Training(loaders, aggregator, attack, f, settings)
     for _ in range(experiment.rounds):
         training.run_round()
     return float(training.server.compute_test_accuracy())

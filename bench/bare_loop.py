@@ -19,12 +19,7 @@ _CHUNK = 2**20
 
 
 def bare_round(down: int, up: int, devices: int, rounds: int) -> float:
-    """The seconds of a round in which each device receives `down` bytes and returns `up` bytes."""
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        return process.submit(_server_main, down, up, devices, rounds).result()
-
-
-def _server_main(down: int, up: int, devices: int, rounds: int) -> float:
+    """The seconds of a round with these bytes per device. Call it in a new process."""
     keep_freed_memory()
     if down >= 4 * _CHUNK:
         share_freed_memory()

@@ -11,14 +11,12 @@ def load_byzfl() -> tuple[Any, Any]:
     """Import ByzFL's aggregator modules without its `__init__`, which needs torchvision."""
     spec = find_spec("byzfl")
     if spec is None:
-        raise SystemExit("byzfl is not installed: pip install --group byzfl")
+        raise ImportError("byzfl is not installed: pip install --group byzfl")
     package = ModuleSpec("byzfl", None, is_package=True)
     package.submodule_search_locations = spec.submodule_search_locations
     sys.modules["byzfl"] = module_from_spec(package)
-    return (
-        import_module("byzfl.aggregators.aggregators"),
-        import_module("byzfl.aggregators.preaggregators"),
-    )
+    prefix = "byzfl.aggregators"
+    return import_module(f"{prefix}.aggregators"), import_module(f"{prefix}.preaggregators")
 
 
 class Training:
@@ -31,9 +29,7 @@ class Training:
         self, loaders: list[Any], pipeline: str, attack: str, f: int, settings: dict[str, Any]
     ) -> None:
         byzfl = import_module("byzfl.fed_framework")
-        *before, aggregator = (
-            {"name": name, "parameters": {"f": f}} for name in pipeline.split(" + ")
-        )
+        stages = [{"name": name, "parameters": {"f": f}} for name in pipeline.split(" + ")]
         settings = {
             "device": "cpu",
             "optimizer_name": "SGD",
@@ -44,17 +40,15 @@ class Training:
             "LabelFlipping": False,
             "nb_labels": 10,
             "store_per_client_metrics": False,
+            "pre_agg_list": stages[:-1],
         } | settings
         self._clients = [byzfl.Client(settings | {"training_dataloader": x}) for x in loaders]
-        self.server = byzfl.Server(
-            settings | {"aggregator_info": aggregator, "pre_agg_list": before}
-        )
+        self.server = byzfl.Server(settings | {"aggregator_info": stages[-1]})
         self._attacker = byzfl.ByzantineClient({"name": attack, "parameters": {}, "f": f})
 
     def run_round(self) -> None:
         for client in self._clients:
             client.set_model_state(self.server.get_dict_parameters())
-        for client in self._clients:
             client.compute_gradients()
         honest = [client.get_flat_gradients_with_momentum() for client in self._clients]
         self.server.update_model_with_gradients(honest + self._attacker.apply_attack(honest))

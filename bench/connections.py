@@ -8,14 +8,12 @@ import asyncio
 import resource
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import psutil
 
-from bench.cluster import peak_memory, serving
-from bench.page import Cell, Section
+from bench.harness import peak_memory, serving
+from bench.page import Rows
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import PROTOCOL
 
@@ -26,20 +24,15 @@ _TRAIN, _FETCH = 1, 3  # stream ids
 _WINDOW = (2**30).to_bytes(4)  # so large that it never needs an update
 
 
-def measure(quick: bool) -> Section:
+def measure() -> Rows:
     """Measure a small and a large model, and as many devices as the system allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files := min(files, 2**15), files))
-    most = min(10_000, (files - 200) // 2)
-    small, large = ("linear-regression", _KEPT), ("quadratic", 125_000)
-    cases = [(1000, *small), (most, *small), (300, *large)]
-    cases = [(100, *small), (100, *large)] if quick else cases
-    rows: list[Sequence[Cell]] = [
-        (f"{case[0]:,}", 8 * case[2], *measure_run(*case)) for case in cases
-    ]
     times = (f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return"))
-    columns = ("devices", "model, bytes", *times, "memory, kB")
-    return Section("Many connections", columns, rows)
+    yield "devices", "model, bytes", *times, "memory, kB"
+    for count in (1000, min(10_000, (files - 200) // 2)):
+        yield count, 8 * _KEPT, *measure_run(count, "linear-regression", _KEPT)
+    yield 300, 8 * 125_000, *measure_run(300, "quadratic", 125_000)
 
 
 def measure_run(count: int, problem: str, dimension: int) -> list[float]:
@@ -52,13 +45,12 @@ def measure_run(count: int, problem: str, dimension: int) -> list[float]:
         "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 1e-9},
     }
-    with TemporaryDirectory() as directory:
-        with serving(tables, Path(directory), "--checkpoint-every=0") as (server, address):
-            port, connecting = int(address.rpartition(":")[2]), asyncio.Semaphore(100)
-            devices = [_Device(i, port, connecting) for i in range(count)]
-            results = asyncio.run(_phases(psutil.Process(server.pid), devices))
-            if server.wait():
-                raise RuntimeError("the run failed")
+    with serving(tables, "--checkpoint-every=0") as server:
+        port, connecting = int(server.address.rpartition(":")[2]), asyncio.Semaphore(100)
+        devices = [_Device(i, port, connecting) for i in range(count)]
+        results = asyncio.run(_phases(server.process, devices))
+        if server.process.wait():
+            raise RuntimeError("the run failed")
     return results
 
 
@@ -156,16 +148,14 @@ class _Device:
 
     async def join(self) -> None:
         """Join, fetch the dataset, send Ready and receive a Round; retry if the server is busy."""
+        connect = asyncio.get_running_loop().create_connection
         for _ in range(20):
             with suppress(OSError):
-                loop = asyncio.get_running_loop()
                 async with self._connecting:
-                    _, link = await loop.create_connection(_Connection, "127.0.0.1", self._port)
-                self._link = link
-                try:
-                    return await self._enter(link)
-                except ConnectionError:
-                    await self.leave()
+                    _, self._link = await connect(_Connection, "127.0.0.1", self._port)
+                with suppress(ConnectionError):
+                    return await self._enter(self._link)
+                await self.leave()
             await asyncio.sleep(0.5)
         raise ConnectionError(f"device {self._join.device_ids[0]} could not join")
 

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Callable, Iterator
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -12,13 +11,11 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 import comlad
-from bench.cluster import run, running, serving
-from bench.page import Cell, Section
-from bench.timing import median_seconds
+from bench.harness import median_seconds, run, running, serving
+from bench.page import Rows
 from comlad.datasets import Data
 from comlad.problems import Torch
 from comlad.process.allocator import keep_freed_memory
-from comlad_deploy.processes import device_command
 from comlad_lab.split import split_data
 
 # Nobody attacks, because excluding devices would make the audited run faster.
@@ -39,6 +36,7 @@ _CNN = _DIGITS | {
 }
 _DEVICES = 5
 _PRIVATE: dict[str, Any] = {
+    "rounds": 300,
     "devices": {"count": _DEVICES, "tolerate": 1},
     "problem": {"kind": "softmax-regression"},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
@@ -46,57 +44,49 @@ _PRIVATE: dict[str, Any] = {
 }
 
 
-def measure_audits(quick: bool) -> Section:
-    """Time both engines with and without audits."""
+def measure_audits() -> Rows:
     keep_freed_memory()  # as in `comlad run`
-    rows: list[tuple[Cell, ...]] = []
-    cases = [("digits", _DIGITS, 1), ("cnn", _CNN, 7)]
-    for name, tables, per_process in cases[: 1 if quick else None]:
+    yield "", "ms per round without", "ms per round with", "ratio"
+    for name, tables, per_process in ("digits", _DIGITS, 1), ("cnn", _CNN, 7):
         for engine in ("inprocess", "processes"):
-            milliseconds = [0.0, 0.0]
+            milliseconds, in_process = [0.0, 0.0], engine == "inprocess"
             for audited in (False, True, True, False):
                 each = tables | ({"audit": {"per_round": 1}} if audited else {})
-                in_process = engine == "inprocess"
                 summary = comlad.run(each).summary if in_process else run(each, per_process)
                 milliseconds[audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
-            rows.append((f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]))
-    columns = ("", "ms per round without", "ms per round with", "ratio")
-    return Section("Audits", columns, rows)
+            yield f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]
 
 
-def measure_privacy(quick: bool) -> Section:
-    """Time runs and network gradients with and without privacy."""
-    rounds = 100 if quick else 300
-    sides = [_PRIVATE | {"rounds": rounds} | more for more in ({}, {"privacy": {"epsilon": 8}})]
-    in_process = [partial(comlad.run, side) for side in sides]
+def measure_privacy() -> Rows:
+    sides = _PRIVATE, _PRIVATE | {"privacy": {"epsilon": 8}}
+    in_process = median_seconds([partial(comlad.run, side) for side in sides], 3)
     seconds = {
-        "simulated, in one process": np.divide(median_seconds(in_process, 3), rounds).tolist(),
+        "simulated, in one process": [each / _PRIVATE["rounds"] for each in in_process],
         "protected, over gRPC": [*map(_round_over_grpc, sides)],
     }
-    if not quick and find_spec("torch"):
-        with threadpool_limits(1):
-            seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
-    rows = [(name, 1e3 * bare, 1e3 * own, own / bare) for name, (bare, own) in seconds.items()]
-    return Section("Privacy", ("", "ms without", "ms with", "ratio"), rows)
+    with threadpool_limits(1):
+        seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
+    yield "", "ms without", "ms with", "ratio"
+    for name, (bare, private) in seconds.items():
+        yield name, 1e3 * bare, 1e3 * private, private / bare
 
 
 def _round_over_grpc(tables: dict[str, Any]) -> float:
     """Return the seconds per round with local data on the devices."""
     # The ledgers must be on disk, and /tmp may be in memory.
     with TemporaryDirectory(dir=".") as name:
-        directory = Path(name).absolute()
-        split_data("digits", _DEVICES, [], directory)
+        split_data("digits", _DEVICES, [], directory := Path(name).absolute())
         (test,) = directory.glob("held-out.*")
         problem = tables["problem"] | {"data": "devices", "test": str(test), "standardize": False}
-        with serving(tables | {"problem": problem}, directory) as (server, address):
+        with serving(tables | {"problem": problem}, f"--out={directory}/out") as server:
+            device = ["-m", "comlad_device", "--log-level=error", "--server", server.address]
             devices = []
             for i in range(_DEVICES):
-                options = ["--device", str(i), "--data", f"{directory}/device-{i}{test.suffix}"]
+                devices.append([*device, f"--device={i}", f"--data={name}/device-{i}{test.suffix}"])
                 if "privacy" in tables:
-                    options += ["--ledger", f"{directory}/{i}.jsonl", "--max-epsilon", "10"]
-                devices.append(device_command("comlad_device", address, options))
+                    devices[i] += [f"--ledger={name}/{i}.jsonl", "--max-epsilon=10"]
             with running(*devices):
-                server.wait(120)
+                server.process.wait(120)
         summary = json.loads((directory / "out" / "summary.json").read_text("utf-8"))
     return float(summary["wall_seconds"] / summary["rounds"])
 

@@ -4,19 +4,23 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from datetime import timedelta
 from functools import partial
-from importlib.util import find_spec
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+import torch
+from torch import distributed
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from transformers import AutoModelForCausalLM
 
-from bench.cluster import WatchedServer, run
-from bench.page import Section
+from bench.harness import WatchedServer, run
+from bench.page import Rows
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
 _RATE, _MOMENTUM = 1e-4, 0.9
+_PROBLEM = {"kind": "language-model", "model": _MODEL, "length": _TOKENS}
 _DENSE = {
     "aggregator": {"kind": "mean"},
     "step": {"learning_rate": _RATE, "momentum": _MOMENTUM, "nesterov": True},
@@ -25,23 +29,18 @@ _SPARSE = {
     "preset": "sparseloco",
     "local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}},
 }
-_ROWS = ("CPU s per round", "CPU s for the whole run", "MB of results")
 
 
-def measure(quick: bool) -> Section | str:
-    """Run comlad and the baseline once each."""
-    if find_spec("transformers") is None:
-        return "requires the models extra"
+def measure() -> Rows:
     with TemporaryDirectory() as directory:
         own, (sparse, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _SPARSE))
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
             loop, *_ = pool.map(partial(_baseline, Path(directory)), range(_DEVICES + 1))
-    results = [
-        *zip(_ROWS, own, loop, strict=True),
-        ("CPU s per round, `sparseloco` preset", sparse, loop[0]),
-    ]
-    rows = [(label, ours, theirs, ours / theirs) for label, ours, theirs in results]
-    return Section("Full fine-tuning", ("", "over gRPC", "baseline", "ratio"), rows)
+    yield "", "over gRPC", "baseline", "ratio"
+    labels = "CPU s per round", "CPU s for the whole run", "MB of results"
+    for label, ours, theirs in zip(labels, own, loop, strict=True):
+        yield label, ours, theirs, ours / theirs
+    yield "CPU s per round, `sparseloco` preset", sparse, loop[0], sparse / loop[0]
 
 
 def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:
@@ -51,12 +50,7 @@ def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, floa
     tables = {
         "rounds": _ROUNDS,
         "devices": {"count": _DEVICES, "deadline_s": 600.0},
-        "problem": {
-            "kind": "language-model",
-            "model": _MODEL,
-            "data": str(data),
-            "length": _TOKENS,
-        },
+        "problem": _PROBLEM | {"data": str(data)},
         "sampling": {"batch_size": 1},
         "evaluation": {"every": _ROUNDS, "samples": 2},
     }
@@ -67,11 +61,6 @@ def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, floa
 
 def _baseline(directory: Path, rank: int) -> tuple[float, float, float]:
     """Run one process of the baseline, and return the same measurements. Rank 0 is the server."""
-    import torch
-    from torch import distributed
-    from torch.nn.utils import parameters_to_vector, vector_to_parameters
-    from transformers import AutoModelForCausalLM
-
     torch.set_num_threads(1)
     module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()

@@ -4,14 +4,12 @@ Run `make flower-bench`. Both systems use plain TCP on loopback, through a relay
 bytes between the sites and the server. The script itself logs its start, end and test accuracy.
 """
 
-import argparse
 import asyncio
 import json
 import os
 import socket
 import sys
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,12 +20,13 @@ from threadpoolctl import threadpool_limits
 
 import comlad
 from bench.flower_app.task import build_model
-from bench.page import Cell, Section, describe_machine
+from bench.page import Rows, describe_machine, markdown
 from comlad.datasets import read_samples
 
 APP, SITES = Path(__file__).with_name("flower_app"), 3
-ACCURACIES = (0.82, 0.84, 0.86, 0.87)
+_ACCURACIES, _SEED = (0.84, 0.87), 0
 _DOWNLOAD = "-with-download"
+# The rounds of each system: "flower" or a preset.
 _ROUNDS = {"flower": 11, "fedavg": 11}
 _ROUNDS |= {"robust-low-bandwidth": 24, f"robust-low-bandwidth{_DOWNLOAD}": 24}
 _EXPERIMENT = f"""
@@ -38,61 +37,43 @@ problem = {{ kind = "external", initial = "initial.safetensors" }}
 Traffic = list[tuple[float, int]]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--images", type=int, default=20_000, help="training images per site")
-    parser.add_argument("--seed", type=int, default=0, help="of the initial model and the split")
-    for system, rounds in _ROUNDS.items():
-        parser.add_argument(f"--{system}", type=int, default=rounds, metavar="ROUNDS", dest=system)
-    options = vars(parser.parse_args())
-    images, seed = options.pop("images"), options.pop("seed")
+def measure() -> Rows:
     threadpool_limits(1)  # as on the sites; otherwise the same seed gives different last bits
-    rows = [measure(system, rounds, images, seed) for system, rounds in options.items() if rounds]
-    columns = ["", "overhead per round (s)", "MB per round"]
-    columns += [f"to {accuracy:.0%}: rounds, MB" for accuracy in ACCURACIES]
-    print(Section(f"{SITES} sites with {images:,} images each", columns, rows))
-    print(describe_machine())
+    targets = (f"to {accuracy:.0%}: rounds, MB" for accuracy in _ACCURACIES)
+    yield "", "overhead per round (s)", "MB per round", *targets
+    for system, rounds in _ROUNDS.items():
+        with TemporaryDirectory() as name:
+            _write_data(directory := Path(name))
+            traffic = asyncio.run(_train(system, rounds, directory))
+            files = [directory / f"site-{site}.jsonl" for site in range(SITES)]
+            logs = np.array([[*map(json.loads, file.read_text().splitlines())] for file in files])
+        start, end, accuracy = logs.transpose(2, 0, 1)  # each by site and round
+        # The duration of a round, minus the local work of its slowest site.
+        overhead = np.diff(start.min(axis=0)) - (end - start).max(axis=0)[:-1]
+        # The traffic until the first site has received a round's model.
+        megabytes = [sum(size for at, size in traffic if at <= t) / 1e6 for t in start.min(axis=0)]
+        reached = (np.flatnonzero(accuracy[0] >= target) for target in _ACCURACIES)
+        costs = (f"{t[0]}, {megabytes[t[0]]:.2f}" if len(t) else "not reached" for t in reached)
+        yield system, float(np.median(overhead)), float(np.median(np.diff(megabytes))), *costs
 
 
-def measure(system: str, rounds: int, images: int, seed: int) -> list[Cell]:
-    """A row of the table; `system` is "flower" or a preset."""
-    with TemporaryDirectory() as name:
-        directory = Path(name)
-        _write_data(directory, images, seed)
-        traffic = asyncio.run(_train(system, rounds, seed, directory))
-        files = [directory / f"site-{site}.jsonl" for site in range(SITES)]
-        logs = [list(map(json.loads, file.read_text().splitlines())) for file in files]
-    start, end = (np.array([[row[key] for row in log] for log in logs]) for key in ("start", "end"))
-    # The duration of a round, minus the local work of its slowest site.
-    overhead = np.diff(start.min(axis=0)) - (end - start).max(axis=0)[:-1]
-    # The traffic until the first site has received a round's model.
-    megabytes = [sum(size for at, size in traffic if at <= t) / 1e6 for t in start.min(axis=0)]
-    row: list[Cell] = [system, float(np.median(overhead)), float(np.median(np.diff(megabytes)))]
-    for target in ACCURACIES:
-        reached = [number for number, line in enumerate(logs[0]) if line["accuracy"] >= target]
-        row.append(f"{reached[0]}, {megabytes[reached[0]]:.2f}" if reached else f"not in {rounds}")
-    return row
-
-
-async def _train(system: str, rounds: int, seed: int, directory: Path) -> Traffic:
+async def _train(system: str, rounds: int, directory: Path) -> Traffic:
     os.environ.update(BENCH_DIRECTORY=str(directory), OMP_NUM_THREADS="1", COMLAD_CACHE="none")
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     port, traffic = _free_port(), Traffic()
     relay = await _start_relay(port, traffic)
     address = f"127.0.0.1:{relay.sockets[0].getsockname()[1]}"
     if system == "flower":
-        commands = _flower_commands(rounds, seed, directory, port, address)
+        commands = _flower_commands(rounds, directory, port, address)
     else:
-        comlad.save_initial(build_model(seed)[1], directory / "initial.safetensors")
+        comlad.save_initial(build_model(_SEED)[1], directory / "initial.safetensors")
         preset = system.removesuffix(_DOWNLOAD)
-        text = f'rounds = {rounds}\nseed = {seed}\npreset = "{preset}"{_EXPERIMENT}'
+        text = f'rounds = {rounds}\nseed = {_SEED}\npreset = "{preset}"{_EXPERIMENT}'
         (directory / "experiment.toml").write_text(text)
-        own_seed = seed + system.endswith(_DOWNLOAD)  # with a different seed, sites download x_0
+        seed = _SEED + system.endswith(_DOWNLOAD)  # with a different seed, sites download x_0
         device = f"comlad-device --server {address} --state state --device"
         commands = [f"comlad-server --experiment experiment.toml --listen 127.0.0.1:{port}"]
-        commands += [
-            f"{device} {site} -- python '{APP}/task.py' {own_seed}" for site in range(SITES)
-        ]
+        commands += [f"{device} {i} -- python '{APP}/task.py' {seed}" for i in range(SITES)]
     processes = []
     try:
         for command in commands:
@@ -110,10 +91,9 @@ async def _train(system: str, rounds: int, seed: int, directory: Path) -> Traffi
     return traffic
 
 
-def _flower_commands(rounds: int, seed: int, home: Path, port: int, relay: str) -> Sequence[str]:
-    os.environ.update(
-        FLWR_HOME=str(home), FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1"
-    )
+def _flower_commands(rounds: int, home: Path, port: int, relay: str) -> list[str]:
+    os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
+    os.environ["FLWR_HOME"] = str(home)
     os.environ["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "0.1"  # faster than the default of 1 s
     link = f'{{ address = "127.0.0.1:{port}", insecure = true }}'
     (home / "config.toml").write_text(f'superlink = {{ default = "bench", bench = {link} }}')
@@ -121,7 +101,7 @@ def _flower_commands(rounds: int, seed: int, home: Path, port: int, relay: str) 
     return [
         f"flower-superlink --insecure --disable-runtime-dependency-installation --port {port}",
         *(f"{node} --port {_free_port()} --node-config site={site}" for site in range(SITES)),
-        f"flwr run '{APP}' --stream --run-config 'sites={SITES} seed={seed} rounds={rounds}'",
+        f"flwr run '{APP}' --stream --run-config 'sites={SITES} seed={_SEED} rounds={rounds}'",
     ]
 
 
@@ -140,10 +120,10 @@ async def _start_relay(port: int, traffic: Traffic) -> asyncio.Server:
     return await asyncio.start_server(connect, "127.0.0.1", 0)
 
 
-def _write_data(directory: Path, images: int, seed: int) -> None:
+def _write_data(directory: Path) -> None:
     samples = read_samples("fashion-mnist")
-    test, order = samples.test_set(), np.random.default_rng(seed).permutation(60_000)
-    parts = {f"site-{site}": (samples, order[site::SITES][:images]) for site in range(SITES)}
+    test, order = samples.test_set(), np.random.default_rng(_SEED).permutation(60_000)
+    parts = {f"site-{site}": (samples, order[site::SITES]) for site in range(SITES)}
     for name, (source, rows) in (parts | {"test": (test, np.arange(10_000))}).items():
         pixels = source.features[rows].reshape(len(rows), -1) / np.float32(255)
         np.savez(directory / name, X=pixels, y=source.labels[rows])
@@ -160,4 +140,4 @@ def _is_listening(port: int) -> bool:
 
 
 if __name__ == "__main__":
-    main()
+    print(f"{markdown(measure())}\n\n{describe_machine()}")

@@ -1,16 +1,13 @@
 """The effect of a hostile peer on the server's throughput and memory."""
 
-import sys
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from bench.cluster import WatchedServer, running, serving
-from bench.page import Section
+from bench.harness import WatchedServer, running, serving
+from bench.page import Rows
 from comlad.experiment import prepare, read_experiment
 from comlad.wire import transport_bound
-from comlad_deploy.processes import device_command
 
 _HONEST = _HOSTILE = 8  # the number of honest devices, and the hostile device's ID
 _TABLES: dict[str, Any] = {
@@ -20,7 +17,7 @@ _TABLES: dict[str, Any] = {
     "attack": {"command": ["unused"]},  # the peer is started later
     "step": {"learning_rate": 1e-9},
 }
-_PROCESSES = ["--device=0-3", "--cache=none"], ["--device=4-7", "--cache=none"]
+_DEVICE = "-m", "comlad_device", "--log-level=error", "--cache=none"
 _CONTROLS = {
     "a process that only computes": "while True: pass",
     "a ninth device, honest": "from comlad_device.cli import main\nmain()",
@@ -39,38 +36,27 @@ _PEERS = {
 _PROGRAM = Path(__file__).parent.parent / "tests" / "hostile.py"
 
 
-def measure(quick: bool) -> Section:
-    """Compare the speed with and without each peer, with a new server for each."""
-    seconds = 1.0 if quick else 2.0
-    labels = [*_CONTROLS, *_PEERS][: 3 if quick else None]
-    rows = [(label, *_compare(label, seconds)) for label in labels]
-    columns = ("", "rounds/s alone", "relative speed", "server's memory growth")
-    return Section("Hostile peers", columns, rows)
+def measure() -> Rows:
+    yield "", "rounds/s alone", "relative speed", "server's memory growth"
+    for label in _CONTROLS | _PEERS:
+        with serving(_TABLES, "--checkpoint-every=0") as server:
+            honest = [*_DEVICE, "--server", server.address]
+            with running([*honest, "--device=0-3"], [*honest, "--device=4-7"]):
+                while server.closed < 100:
+                    if server.process.status() == "zombie":
+                        raise RuntimeError("the run has ended")
+                    time.sleep(0.05)
+                alone, before = _watch(server)
+                with running([*_peer(label, server.address), "--device", str(_HOSTILE)]):
+                    time.sleep(1.0)  # time to start
+                    attacked, peak = _watch(server)
+        yield label, alone, attacked / alone, f"{(peak - before) / 1e6:.0f} MB"
 
 
-def _compare(label: str, seconds: float) -> tuple[float, float, str]:
-    """Return the rounds per second alone, and the relative speed and memory growth under attack."""
-    watched, option = WatchedServer(), "--checkpoint-every=0"
-    with (
-        TemporaryDirectory() as directory,
-        serving(_TABLES, Path(directory), option, watch=watched.observe) as (server, address),
-        running(*(device_command("comlad_device", address, each) for each in _PROCESSES)),
-    ):
-        while watched.closed < 100:
-            if server.poll() is not None:
-                raise RuntimeError("the run has ended")
-            time.sleep(0.05)
-        alone, before = _watch(watched, seconds)
-        with running([sys.executable, *_peer(label, address), "--device", str(_HOSTILE)]):
-            time.sleep(1.0)  # time to start
-            attacked, peak = _watch(watched, seconds)
-    return alone, attacked / alone, f"{(peak - before) / 1e6:.0f} MB"
-
-
-def _watch(server: WatchedServer, seconds: float) -> tuple[float, int]:
-    """Rounds per second and the largest resident memory."""
+def _watch(server: WatchedServer) -> tuple[float, int]:
+    """The rounds per second and the largest resident memory in the next two seconds."""
     started, closed, memory = time.monotonic(), server.closed, 0
-    while (passed := time.monotonic() - started) < seconds:
+    while (passed := time.monotonic() - started) < 2:
         time.sleep(0.02)
         memory = max(memory, server.memory)
     return (server.closed - closed) / passed, memory

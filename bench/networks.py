@@ -4,18 +4,18 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from importlib.util import find_spec
 from statistics import mean
 from typing import Any
 
+import torch
 from threadpoolctl import threadpool_limits
+from torch.utils.data import DataLoader, TensorDataset
 
 from bench.byzfl import Training, load_byzfl
-from bench.cluster import WatchedServer, run
-from bench.page import Section
-from bench.timing import median_seconds
-from comlad.errors import ConfigError
+from bench.harness import WatchedServer, median_seconds, run
+from bench.page import Rows
 from comlad.experiment import prepare, read_experiment
+from comlad.problems._pytorch.modules import cnn
 from comlad.process.allocator import keep_freed_memory
 from comlad.session import Simulation
 
@@ -23,6 +23,7 @@ _DEVICES, _BYZANTINE, _BATCH, _RATE = 13, 3, 25, 0.05
 _CORES = os.cpu_count() or 1
 _WARMUP = 3  # rounds in which libraries allocate memory and start threads
 _EXPERIMENT: dict[str, Any] = {
+    "rounds": _WARMUP + 40,
     "devices": {"count": _DEVICES, "byzantine": _BYZANTINE},
     "problem": {"kind": "torch", "model": "cnn", "data": "fashion-mnist", "device": "cpu"},
     "sampling": {"batch_size": _BATCH},
@@ -36,40 +37,31 @@ _Function = Callable[[], object]
 _Batches = list[tuple[Any, Any]]
 
 
-def measure(quick: bool) -> Section | str:
-    """Time both engines, ByzFL, and the gradients alone."""
+def measure() -> Rows:
     keep_freed_memory()  # as in `comlad run`
-    rounds = _WARMUP + (5 if quick else 40)
-    tables = _EXPERIMENT | {"rounds": rounds}
-    try:
-        prepared = prepare(read_experiment(tables))
-    except ConfigError as error:  # PyTorch or the dataset is missing
-        return str(error)
-    batches, simulation = _batches(prepared.data.train), Simulation(prepared)
-    gradients = _gradient_loops(batches)
-    byzfl = _byzfl_loops(batches) if find_spec("byzfl") else []
-    functions = [lambda: simulation.record(simulation.run_round()), *gradients, *byzfl]
+    prepared = prepare(read_experiment(_EXPERIMENT))
+    data, simulation = prepared.data.train, Simulation(prepared)
+    images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
+    labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
+    batches = list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))
+    loops = *_gradient_loops(batches), *_byzfl_loops(batches)
+    functions = [lambda: simulation.record(simulation.run_round()), *loops]
     with threadpool_limits(1):
-        in_process, *others = median_seconds(functions, rounds, time.perf_counter)
-    run(tables, server=(server := WatchedServer()))
-    baseline = min(others[: len(gradients)])
+        in_process, *others = median_seconds(functions, _EXPERIMENT["rounds"], time.perf_counter)
+    run(_EXPERIMENT, server=(server := WatchedServer()))
     times = {
-        "baseline: gradients alone": baseline,
+        "baseline: gradients alone": (baseline := min(others[:2])),
         "comlad, one process": in_process,
         f"comlad, {_DEVICES} device processes": mean(server.round_seconds[_WARMUP:]),
+        "ByzFL": min(others[2:]),
     }
-    if byzfl:
-        times["ByzFL"] = min(others[len(gradients) :])
-    rows = [(name, 1e3 * seconds, seconds / baseline) for name, seconds in times.items()]
-    return Section("Neural networks", ("", "ms per round", "time / baseline"), rows)
+    yield "", "ms per round", "time / baseline"
+    for name, seconds in times.items():
+        yield name, 1e3 * seconds, seconds / baseline
 
 
 def _gradient_loops(batches: _Batches) -> list[_Function]:
     """Two ways to compute all gradients: with PyTorch's threads, or with one batch per thread."""
-    import torch
-
-    from comlad.problems._pytorch.modules import cnn
-
     modules = [cnn((1, 28, 28), 10) for _ in batches]
 
     def gradient(module: Any, batch: tuple[Any, Any]) -> None:
@@ -87,8 +79,6 @@ def _gradient_loops(batches: _Batches) -> list[_Function]:
 def _byzfl_loops(batches: _Batches) -> list[_Function]:
     """One round of ByzFL's training loop, with one thread and with all cores."""
     load_byzfl()
-    from torch.utils.data import DataLoader, TensorDataset
-
     loaders = [DataLoader(TensorDataset(*batch), _BATCH, shuffle=True) for batch in batches]
     settings = {
         "model_name": "cnn_mnist",
@@ -102,15 +92,5 @@ def _byzfl_loops(batches: _Batches) -> list[_Function]:
 
 def _with_threads(count: int, function: _Function) -> _Function:
     """Run a function in a separate thread, in which PyTorch uses `count` threads."""
-    import torch
-
     pool = ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(count,))
     return lambda: pool.submit(function).result()
-
-
-def _batches(data: Any) -> _Batches:
-    import torch
-
-    images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
-    labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
-    return list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))

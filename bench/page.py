@@ -1,50 +1,39 @@
-"""Format measurements as sections of docs/results/speed.md."""
+"""Format measurements as the tables of docs/results/speed.md."""
 
 import os
 import platform
 import re
 import subprocess
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from datetime import date
 from pathlib import Path
+from pkgutil import resolve_name
 
 import numpy as np
 
-Cell = str | int | float
+from comlad_lab.tables import Table
+
+Rows = Iterator[Sequence[str | float]]  # the first row has the column headings
 
 
-@dataclass(frozen=True, slots=True)
-class Section:
-    """A heading and a table. The paragraph that describes the setup is in docs/results/speed.md."""
-
-    title: str
-    columns: Sequence[str]
-    rows: Sequence[Sequence[Cell]]
-
-    def __str__(self) -> str:
-        lines = [self.columns, ["---"] + ["--:"] * (len(self.columns) - 1)]
-        lines += [[_format(cell) for cell in row] for row in self.rows]
-        table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        return f"## {self.title}\n\n{table}"
+def measured_table(function: str) -> str:
+    """Run the benchmark MODULE:FUNCTION, and return its table with the date and the machine."""
+    return f"{markdown(resolve_name(function)())}\n\n{describe_machine()}"
 
 
-def described(page: str, section: str) -> str:
-    """Insert the text that precedes the table of the page's section with the same heading."""
-    heading, _, table = section.partition("\n\n")
-    found = re.search(rf"(?ms)^{re.escape(heading)}\n.*?(?=^\|)", page)
-    return found[0] + table if found else section
+def markdown(rows: Rows) -> str:
+    columns, *cells = ([*map(_format, row)] for row in rows)
+    return Table(columns, cells).to_markdown()
 
 
-def with_section(page: str, section: str) -> str:
-    """Replace the section of a page that has the same heading, or append a new section."""
-    parts = re.split(r"(?m)^(?=## )", page)
-    by_heading = {part.partition("\n")[0]: part.strip() for part in [*parts, section] if part}
-    return "\n\n".join(by_heading.values()) + "\n"
+def with_table(page: str, title: str, table: str) -> str:
+    """Replace a section of a page from its table on, or append a new section."""
+    if old := re.search(rf"(?ms)^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^## |\Z)", page):
+        return page[: old.start(1)] + table + page[old.end(1) :]
+    return f"{page}\n## {title}\n\n{table}\n"
 
 
 def describe_machine() -> str:
-    """A sentence with the date, the machine and the commit."""
     info = Path("/proc/cpuinfo")
     names = re.findall(r"model name\s*: (.*)", info.read_text() if info.exists() else "")
     commit = _git("rev-parse", "--short", "HEAD") or "unknown"
@@ -57,7 +46,7 @@ def describe_machine() -> str:
     )
 
 
-def _format(cell: Cell) -> str:
+def _format(cell: str | float) -> str:
     """Format a float with about three significant digits."""
     if isinstance(cell, float):
         return f"{cell:,.{sum(abs(cell) < limit for limit in (100, 10, 0.1))}f}"

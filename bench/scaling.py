@@ -8,8 +8,8 @@ from typing import Any
 import psutil
 
 from bench.bare_loop import bare_round
-from bench.cluster import WatchedServer, run
-from bench.page import Section
+from bench.harness import WatchedServer, in_new_process, run
+from bench.page import Rows
 
 _Tables = dict[str, Any]
 
@@ -17,61 +17,51 @@ _PROCESSES = 4
 _RANDOM = {"kind": "random-sparsification", "keep": 0.01}
 
 
-def measure_many_devices(quick: bool) -> Section:
-    """Compare 100 with 1000 devices."""
+def measure_many_devices() -> Rows:
     com_lad = {
         "coding": {"kind": "cyclic", "load": 3},
         "compressor": _RANDOM | {"keep": 0.3},
         "aggregator": {"kind": "trimmed-mean", "trim": 0.2},
     }
-    methods: dict[str, _Tables] = {
-        "mean, dense float64": {"aggregator": {"kind": "mean"}},
-        "Com-LAD, load 3, 30 % kept, trimmed mean": com_lad,
-    }
-    rows = []
-    for label, method in methods.items():
+    yield "", "devices", "ms per round", "µs per device"
+    for label, method in (
+        ("mean, dense float64", {"aggregator": {"kind": "mean"}}),
+        ("Com-LAD, load 3, 30 % kept, trimmed mean", com_lad),
+    ):
         for count in (100, 1000):
             tables = {
-                "rounds": (3_000 if quick else 30_000) // count,
+                "rounds": 30_000 // count,
                 "devices": {"count": count},
                 "problem": {"kind": "linear-regression", "dimension": 100},
                 "step": {"learning_rate": 3e-7},
             }
             summary = run(tables | method, count // _PROCESSES)
             seconds = summary["wall_seconds"] / summary["rounds"]
-            rows.append((label, count, 1e3 * seconds, 1e6 * seconds / count))
-    columns = ("", "devices", "ms per round", "µs per device")
-    return Section("Many devices", columns, rows)
+            yield label, count, 1e3 * seconds, 1e6 * seconds / count
 
 
-def measure_large_models(quick: bool) -> Section:
-    """Compare several compressors with the bare loop."""
-    size = 10**5 if quick else 10**7
+def measure_large_models() -> Rows:
     cases: list[tuple[str, int, int, _Tables]] = [
-        ("dense float64", 4, size, {"rounds": 5}),
-        ("1 % kept", 4, size, {"compressor": _RANDOM}),
-        ("1 % kept", 100, size // 10, {"compressor": _RANDOM}),
-        ("1 % kept, 2 bits", 4, size, _two_bits(_RANDOM)),
-        ("1 % round-robin, 2 bits", 4, size, _two_bits(_RANDOM | {"kind": "round-robin"})),
-        ("dense, 2 bits", 4, size, _two_bits() | {"rounds": 4}),
+        ("dense float64", 4, 10**7, {"rounds": 5}),
+        ("1 % kept", 4, 10**7, {"compressor": _RANDOM}),
+        ("1 % kept", 100, 10**6, {"compressor": _RANDOM}),
+        ("1 % kept, 2 bits", 4, 10**7, _two_bits(_RANDOM)),
+        ("1 % round-robin, 2 bits", 4, 10**7, _two_bits(_RANDOM | {"kind": "round-robin"})),
+        ("dense, 2 bits", 4, 10**7, _two_bits() | {"rounds": 4}),
     ]
-    rows = []
+    yield "", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB"
     for label, devices, dimension, method in cases:
         server = WatchedServer()
         summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
         rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
-        down, up = (summary["bytes"][way]["message"] // rounds for way in ("down", "up"))
-        bare = bare_round(down // _PROCESSES, up // _PROCESSES, _PROCESSES, rounds - 1)
-        rows.append((label, devices, dimension, seconds, bare, server.peak_memory / 1e6))
-    columns = ("", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB")
-    return Section("Large models", columns, rows)
+        down, up = (summary["bytes"][x]["message"] // rounds // _PROCESSES for x in ("down", "up"))
+        bare = in_new_process(bare_round, down, up, _PROCESSES, rounds - 1)
+        yield label, devices, dimension, seconds, bare, server.peak_memory / 1e6
 
 
-def measure_memory(quick: bool) -> Section | str:
-    """Measure the server's peak memory with 10^8 parameters."""
-    dimension = 10**6 if quick else 10**8
+def measure_memory(dimension: int = 10**8) -> Rows:
     if psutil.virtual_memory().available < 110 * dimension:
-        return "requires 11 GB of free memory"
+        raise MemoryError("requires 11 GB of free memory")
     kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
     tables: _Tables = _experiment(8, dimension) | {
         "rounds": 2,
@@ -79,18 +69,15 @@ def measure_memory(quick: bool) -> Section | str:
         "problem": {"kind": kind, "dimension": dimension},
         "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     }
-    rows = []
+    yield "", "second round, s", "server's peak, MB"
     with TemporaryDirectory(dir=".") as spool:  # /tmp may be in memory
         for label, method, options in (
             ("1 % kept", {"compressor": _RANDOM}, ()),
             ("dense", {}, ()),
             ("dense, `--spool`", {}, ("--spool", spool)),
         ):
-            server = WatchedServer()
-            run(tables | method, 4, server, ("--checkpoint-every", "0", *options))
-            rows.append((label, server.round_seconds[-1], server.peak_memory / 1e6))
-    columns = ("", "second round, s", "server's peak, MB")
-    return Section("A hundred million parameters", columns, rows)
+            run(tables | method, 4, server := WatchedServer(), ("--checkpoint-every=0", *options))
+            yield label, server.round_seconds[-1], server.peak_memory / 1e6
 
 
 def _experiment(devices: int, dimension: int) -> _Tables:

@@ -1,6 +1,6 @@
 """Compare the simulated clock with real processes on emulated links without loss. Requires Linux.
 
-    python -m bench.simulated_time [--parameters Q] [--rounds T]
+    python -m bench.simulated_time [--parameters Q]
 
 Each of four devices needs 0.1 s for a gradient; in the asynchronous run, one needs 1 s. The exit
 status is 1 if a simulated time differs from the measured time by more than 30%.
@@ -27,12 +27,11 @@ _METHODS: dict[str, dict[str, Any]] = {
 def _main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--parameters", type=int, default=1000, metavar="Q")
-    parser.add_argument("--rounds", type=int, default=12, metavar="T")
     options, errors = parser.parse_args(), []
     print("| link | method | emulated | simulated | difference |\n|---|---|--:|--:|--:|")
     for profile, (name, changes) in product(_PROFILES, _METHODS.items()):
         tables = {
-            "rounds": options.rounds,
+            "rounds": 12,
             "devices": {"count": 4},
             "problem": {"kind": "linear-regression", "dimension": options.parameters},
             "step": {"learning_rate": 1e-8},

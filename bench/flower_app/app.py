@@ -26,7 +26,6 @@ def main(grid, context):
 def train(message, context):
     arrays = {name: array.numpy() for name, array in message.content["arrays"].items()}
     number = message.content["config"]["server-round"] - 1
-    metrics = MetricRecord(
-        {"num-examples": local_work(arrays, context.node_config["site"], number)}
-    )
+    samples = local_work(arrays, context.node_config["site"], number)
+    metrics = MetricRecord({"num-examples": samples})
     return Message(RecordDict({"arrays": record(arrays), "metrics": metrics}), reply_to=message)

@@ -30,13 +30,13 @@ def local_work(arrays: dict[str, Any], site: int, number: int) -> int:
     model, own = build_model(seed=1000 * number + site)
     for name, array in own.items():
         array[...] = arrays[name]
-    accuracy = model.score(**np.load(directory / "test.npz")) if site == 0 else None
+    accuracy = model.score(**np.load(directory / "test.npz")) if site == 0 else 0
     samples = dict(np.load(directory / f"site-{site}.npz"))
     model.partial_fit(**samples)
     for name, array in own.items():
         arrays[name][...] = array
     with (directory / f"site-{site}.jsonl").open("a") as log:
-        print(json.dumps({"start": start, "end": time.time(), "accuracy": accuracy}), file=log)
+        print(json.dumps([start, time.time(), accuracy]), file=log)
     return len(samples["y"])
 
 

@@ -14,7 +14,7 @@ def test_page_has_the_recorded_runs_of_all_tables() -> None:
     runs = pd.read_csv(DOCS / "results.csv")
 
     assert (DOCS / "tables.md").read_text("utf-8") == page(runs)
-    assert [*runs.table.unique()] == [f"{table.package} {table.name}" for table in TABLES]
+    assert [*runs.table.unique()] == [*TABLES]
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench.cluster import run
+from bench.harness import run
 from cluster import PATIENCE_S
 from parity import compare_engines
 

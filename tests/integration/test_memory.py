@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from bench.cluster import WatchedServer, run
+from bench.harness import WatchedServer, run
 
 _TABLES: dict[str, Any] = {
     "name": "soak",

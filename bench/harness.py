@@ -1,20 +1,25 @@
-"""Run experiments with real processes, and monitor the server's memory and CPU time."""
+"""Run the benchmarks' processes, and measure their time and memory."""
 
 import asyncio
 import json
 import re
-import tempfile
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from multiprocessing import get_context
 from pathlib import Path
+from statistics import median
 from subprocess import DEVNULL, PIPE, Popen
+from tempfile import TemporaryDirectory
+from timeit import timeit
 from typing import Any
 
 import psutil
 
 from comlad.experiment import prepare, read_experiment
-from comlad_deploy.processes import Watch, run_processes, server_command
+from comlad_deploy.processes import run_processes, server_command
 from comlad_server.result_files import write_experiment_file
 
 
@@ -36,14 +41,14 @@ class WatchedServer:
         if event["event"] == "listening":
             self.address = event["address"]
             children = psutil.Process().children()  # the devices have not started yet
-            self._process = max(children, key=psutil.Process.create_time)
+            self.process = max(children, key=psutil.Process.create_time)
             self.cpu_seconds: dict[int, float] = {}
         elif event["event"] == "round":
             self.closed = event["round"] + 1
         with suppress(psutil.NoSuchProcess, FileNotFoundError):
-            self.memory = self._process.memory_info().rss or self.memory
-            self.cpu_seconds[self.closed] = sum(self._process.cpu_times()[:2])
-            self.peak_memory = peak_memory(self._process.pid) or self.peak_memory
+            self.memory = self.process.memory_info().rss or self.memory
+            self.cpu_seconds[self.closed] = sum(self.process.cpu_times()[:2])
+            self.peak_memory = peak_memory(self.process.pid) or self.peak_memory
 
 
 def run(
@@ -54,7 +59,7 @@ def run(
 ) -> dict[str, Any]:
     """Run an experiment and return its summary; `options` are passed to comlad-server."""
     prepared, watch = prepare(read_experiment(tables)), (server or WatchedServer()).observe
-    with tempfile.TemporaryDirectory() as directory:
+    with TemporaryDirectory() as directory:
         work = run_processes(prepared, Path(directory), per_process, watch, server_options=options)
         summary = asyncio.run(work)
         if server is not None:
@@ -66,28 +71,29 @@ def run(
 
 
 @contextmanager
-def serving(
-    tables: dict[str, Any], directory: Path, *options: str, watch: Watch = lambda _: None
-) -> Iterator[tuple[Popen[bytes], str]]:
-    """Start a server without devices, and yield it and its address. It writes to directory/out."""
-    file = write_experiment_file(directory, read_experiment(tables))
-    command = server_command(file, directory / "out", ["--listen=127.0.0.1:0", *options])
-    with Popen(command, stdout=PIPE) as server, ThreadPoolExecutor(1) as reader:
-        try:
-            events = map(json.loads, server.stdout or ())
-            watch(listening := next(events))
-            reader.submit(list, map(watch, events))
-            yield server, listening["address"]
-        finally:
-            server.kill()
+def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
+    """Run a server without devices until the block ends."""
+    experiment, server = read_experiment(tables), WatchedServer()
+    with TemporaryDirectory() as directory:
+        file = write_experiment_file(Path(directory), experiment)
+        command = server_command(file, Path(directory, "out"), ["--listen=127.0.0.1:0", *options])
+        with Popen(command, stdout=PIPE) as process, ThreadPoolExecutor(1) as reader:
+            try:
+                events = map(json.loads, process.stdout or ())
+                server.observe(next(events))
+                reader.submit(list, map(server.observe, events))
+                yield server
+            finally:
+                process.kill()
 
 
 @contextmanager
 def running(*commands: list[str]) -> Iterator[None]:
-    """Run programs until the block ends."""
+    """Run the Python interpreter with each list of arguments until the block ends."""
     with ExitStack() as stack:
-        for command in commands:
-            stack.callback(stack.enter_context(Popen(command, stdout=DEVNULL)).kill)
+        for arguments in commands:
+            process = stack.enter_context(Popen([sys.executable, *arguments], stdout=DEVNULL))
+            stack.callback(process.kill)
         yield
 
 
@@ -95,3 +101,17 @@ def peak_memory(pid: int) -> int:
     """The largest resident bytes of a process so far; 0 once it has exited."""
     found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     return 1024 * int(found[1]) if found else 0
+
+
+def in_new_process(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function without the threads and the memory of earlier measurements."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        return process.submit(function, *arguments).result()
+
+
+def median_seconds(
+    functions: Sequence[Callable[[], object]], repeat: int, clock: Any = time.process_time
+) -> list[float]:
+    """The median time of each function. Calls are interleaved, so noise affects all equally."""
+    times = [[timeit(each, timer=clock, number=1) for each in functions] for _ in range(repeat)]
+    return [median(column) for column in zip(*times, strict=True)]
