@@ -33,8 +33,7 @@ _EXPERIMENT = f"""
 devices = {{ count = {SITES}, deadline_s = 600 }}
 problem = {{ kind = "external", initial = "initial.safetensors" }}
 """
-# The time of each relayed chunk, and its size.
-Traffic = list[tuple[float, int]]
+Traffic = list[tuple[float, int]]  # the time of each relayed chunk, and its size
 
 
 def measure() -> Rows:

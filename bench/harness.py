@@ -24,17 +24,12 @@ from comlad_server.result_files import write_experiment_file
 
 
 class WatchedServer:
-    """Measurements of a server process, updated on each of its events.
-
-    Attributes:
-        closed: The number of completed rounds.
-        memory: The current resident bytes.
-        cpu_seconds: The cumulative CPU time, by the number of completed rounds.
-        result_bytes: The size of the output directory, counting hard links once.
-    """
+    """Measurements of a server process, updated on each of its events."""
 
     address = ""
-    closed = memory = peak_memory = result_bytes = 0
+    closed = 0  # the number of completed rounds
+    memory = peak_memory = 0  # resident bytes
+    result_bytes = 0  # the size of the output directory, counting hard links once
     round_seconds: Sequence[float] = ()
 
     def observe(self, event: dict[str, Any]) -> None:
@@ -42,7 +37,7 @@ class WatchedServer:
             self.address = event["address"]
             children = psutil.Process().children()  # the devices have not started yet
             self.process = max(children, key=psutil.Process.create_time)
-            self.cpu_seconds: dict[int, float] = {}
+            self.cpu_seconds: dict[int, float] = {}  # cumulative, by `closed`
         elif event["event"] == "round":
             self.closed = event["round"] + 1
         with suppress(psutil.NoSuchProcess, FileNotFoundError):

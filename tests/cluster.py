@@ -13,7 +13,7 @@ from typing import Any
 
 import tomli_w
 
-from comlad_deploy.processes import device_command, server_command
+from comlad_deploy.processes import module_command, server_command
 from comlad_server.side_process import process_environment
 
 # Timeout of every wait in a test; far longer than any wait takes.
@@ -177,7 +177,7 @@ def devices(
     program: str = "comlad_device",
 ) -> Iterator[list[subprocess.Popen[str]]]:
     """A device process for each value of --device; None omits the option."""
-    command = device_command(program, address, ["--log-level", "info", *map(str, options)])
+    command = module_command(program, "--server", address, "--log-level=info", *map(str, options))
     commands = [command if i is None else [*command, "--device", str(i)] for i in ids]
     with ExitStack() as stack:
         yield [stack.enter_context(running(c, keys, stderr=subprocess.PIPE)) for c in commands]

@@ -31,11 +31,7 @@ def compose_file(count: int, own_data: bool = False) -> str:
         "data_owner": ["server", *(f"device-{device}" for device in devices)] if own_data else [],
         "if_data": [""] if own_data else [],
     }
-    blocks: Values = {
-        "data_notes": [render("compose/data-notes.yaml", values)] if own_data else [],
-        "data_service": [render("compose/data-service.yaml", values)] if own_data else [],
-        "device_services": [
-            render("compose/device-service.yaml", values | {"device": each}) for each in devices
-        ],
-    }
-    return render("compose/compose.yaml", values | blocks) + "\n"
+    values["data_notes"] = [render("compose/data-notes.yaml", values)] if own_data else []
+    values["data_service"] = [render("compose/data-service.yaml", values)] if own_data else []
+    services = [render("compose/device-service.yaml", values | {"device": i}) for i in devices]
+    return render("compose/compose.yaml", values | {"device_services": services}) + "\n"

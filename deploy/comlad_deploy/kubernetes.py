@@ -32,18 +32,13 @@ _CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """An experiment and the settings for running it in a Kubernetes cluster.
-
-    Args:
-        data: The path of each device's local data on the volume, with {device} for its ID.
-        files: Additional files that the experiment needs, such as imported modules.
-    """
+    """An experiment and the settings for running it in a Kubernetes cluster."""
 
     experiment: Experiment
     namespace: str = "comlad"
     image: str | None = None
-    data: str | None = None
-    files: Sequence[Path] = ()
+    data: str | None = None  # the path of local data on the volume, with {device} for the ID
+    files: Sequence[Path] = ()  # additional files that the experiment needs, such as modules
 
     def __post_init__(self) -> None:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
@@ -61,11 +56,9 @@ class Deployment:
             message = '--data requires [problem] data = "devices" or a training script'
             raise ConfigError(message, key="--data", code="conflict")
         if (needs_data or self.data is not None) and "{device}" not in self.data_entry:
-            message = (
-                "the first component of the --data path must contain {device}, as in "
-                "'device-{device}.csv' or 'site-{device}/samples.csv'"
-            )
-            raise ConfigError(message, key="--data")
+            problem = "the first component of the --data path must contain {device}"
+            examples = "'device-{device}.csv' or 'site-{device}/samples.csv'"
+            raise ConfigError(f"{problem}, as in {examples}", key="--data")
 
     @property
     def data_entry(self) -> str:
@@ -112,14 +105,15 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     files = _PodFiles(experiment, deployment.files)
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     honest, byzantine = ([device for (device,) in each] for each in groups)
-    jobs = {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids}
+    by_name = {"devices": honest, "byzantine": byzantine}
+    jobs = [_job(deployment, files, name, ids) for name, ids in by_name.items() if ids]
     is_network = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
     values: Values = {
         "namespace": json.dumps(deployment.namespace),
         "image": json.dumps(deployment.image or f"comlad:{version('comlad')}"),
         "files": json.dumps([f"files/{name}" for name in sorted(files.copied)]),
         "code": json.dumps([f"files/{name}" for name in sorted(files.code)]),
-        "secrets": [f"devices comlad-{name} {_words(ids)}" for name, ids in jobs.items()],
+        "secrets": [f"devices {job['job']} {job['ids']}" for job in jobs],
         # Importing PyTorch alone takes 216 MiB.
         "server_request": "1Gi" if is_network else "256Mi",
         "server_limit": "4Gi" if is_network else "1Gi",
@@ -129,9 +123,7 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
         "volumes": _yaml([_CLAIM] if files.on_volume else []),
     }
     for path in (TEMPLATES / "kubernetes").iterdir():
-        documents = [values]
-        if path.name == "devices.yaml":
-            documents = [values | _job(deployment, files, *job) for job in jobs.items()]
+        documents = [values | job for job in jobs] if path.name == "devices.yaml" else [values]
         text = "---\n".join(f"{render(path, each)}\n" for each in documents)
         write_generated_file(out / path.name, text)
     for name, contents in files.copied.items():
@@ -195,10 +187,9 @@ class _PodFiles:
         used = sum(len(data) for name, data in self.copied.items() if name != path.name)
         try:
             if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
-                raise ConfigError(
-                    f"{path} does not fit into a ConfigMap (1 MB in total); upload it to the data "
-                    f"volume and refer to it as {_VOLUME}/{path.name} (docs/guides/kubernetes.md)"
-                )
+                problem = f"{path} does not fit into a ConfigMap (1 MB in total)"
+                fix = f"upload it to the data volume and refer to it as {_VOLUME}/{path.name}"
+                raise ConfigError(f"{problem}; {fix} (docs/guides/kubernetes.md)")
             contents = path.read_bytes()
         except OSError as error:
             raise unreadable(path, error) from error
@@ -234,7 +225,7 @@ def _job(deployment: Deployment, files: _PodFiles, name: str, ids: Sequence[int]
         "program": "comlad-byzantine" if attacks else "comlad-device",
         "config_map": "comlad-experiment" if attacks else "comlad-code",
         "count": str(len(ids)),
-        "ids": _words(ids),
+        "ids": " ".join(map(str, ids)),
         "own_data": own_data,
         "options": _yaml(options),
         "init_mounts": _yaml(init_mounts),
@@ -245,10 +236,6 @@ def _job(deployment: Deployment, files: _PodFiles, name: str, ids: Sequence[int]
 
 def _yaml(items: Sequence[object]) -> list[str]:
     return [json.dumps(item) for item in items]  # JSON is valid YAML
-
-
-def _words(ids: Sequence[int]) -> str:
-    return " ".join(map(str, ids))
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:

@@ -27,9 +27,10 @@ _RESTRICTIONS = {
 _SYSCTLS = Path("/proc/sys")
 
 # IPv6 is disabled because neighbor discovery would add to the byte counts. `cat` keeps the
-# namespace alive, and its echo signals that setup is done. SIGTERM lets a server write its results.
+# namespace alive. SIGTERM lets a server write its results.
 _HOLDER_SCRIPT = """
 echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6
+echo ready
 cat
 exec 2> /dev/null
 for signal in TERM 0 0 0 0 0 0 0 0 0 KILL; do
@@ -73,11 +74,7 @@ def create_namespace(sibling: int | None = None) -> Iterator[int]:
         start_new_session=True,  # Ctrl-C must not stop the holder before this process
     ) as holder:
         try:
-            assert holder.stdin is not None
             assert holder.stdout is not None
-            with suppress(BrokenPipeError):
-                holder.stdin.write(b"ready\n")
-                holder.stdin.flush()
             errors = b""
             while (line := holder.stdout.readline()) != b"ready\n":
                 if not line:

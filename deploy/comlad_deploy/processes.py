@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -34,8 +35,7 @@ from comlad_server.side_process import process_environment
 logger = logging.getLogger(__name__)
 
 _GRACE_S = 10.0  # between SIGTERM and SIGKILL
-# How long to wait for the devices after the server has exited, in case one failed near the end.
-_LAST_EXIT_S = 3.0
+_LAST_EXIT_S = 3.0  # the wait for devices after the server has exited, in case one has failed
 _PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 _STDERR = 2  # where scripts print, because standard output is reserved for the results
 
@@ -66,8 +66,7 @@ async def run_processes(
 ) -> dict[str, Any]:
     """Run an experiment, and return the contents of summary.json.
 
-    All processes are stopped when this coroutine returns or is cancelled. The server first writes
-    its results so far.
+    All processes are stopped when this coroutine returns or is cancelled; see `_Cluster.end`.
 
     Args:
         watch: Called with each server event.
@@ -120,22 +119,14 @@ def device_processes(experiment: Experiment, per_process: int = 1) -> tuple[_Gro
 
 @dataclass(frozen=True, eq=False)
 class _DeviceCommand:
-    """A device process to start. `program` is empty for an external `[attack] command`."""
-
     ids: tuple[int, ...]
     arguments: list[str]
-    program: str = ""
+    program: str = ""  # empty for an external [attack] command
     script: Devices | None = None  # the table with the command, if the process runs a script
-
-    @property
-    def name(self) -> str:
-        return _name(self.ids)
 
 
 @dataclass
 class _Cluster:
-    """The processes of a run."""
-
     _directory: Path
     _watch: Watch
     _network: Emulator | None
@@ -153,31 +144,29 @@ class _Cluster:
             command += _security(self._keys)
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
-        else:
-            # The namespaces are private, so all link traffic is ours.
-            command += ["--listen", "0.0.0.0:0", "--count-link"]
-            command = self._network.on_server(command)
-        self._processes.append(server := await _start(command, asyncio.subprocess.PIPE))
-        self._server_exit = asyncio.create_task(_failure("the server", "comlad-server", server))
-        if (event := await _next_event(server)) is None:
+        else:  # the namespaces are private, so all link traffic is ours
+            command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
+        self._processes.append(server := await _start(command, PIPE, None))
+        failure = _failure("the server", "comlad-server", server, has_script=False)
+        self._server_exit = asyncio.create_task(failure)
+        assert server.stdout is not None
+        self._events = (json.loads(line) async for line in server.stdout)
+        if (event := await anext(self._events, None)) is None:
             await self._check_server()
             raise ProcessError("the server exited before the run started")
         self._watch(event)
         return str(event["address"].rpartition(":")[2])
 
     async def start_device(self, index: int, device: _DeviceCommand, port: str) -> None:
-        """Start a device process on the network's link `index`."""
         host = "127.0.0.1" if self._network is None else self._network.server_host(index)
-        address = f"{host}:{port}"
-        command = [*device.arguments, *(["--server", address] if device.program else [])]
-        if self._network is not None:
-            command = self._network.on_device(index, command)
-        variables = {"COMLAD_SERVER": address, "no_grpc_proxy": host}  # the server is local
+        command = [*device.arguments, *([f"--server={host}:{port}"] if device.program else [])]
+        command = command if self._network is None else self._network.on_device(index, command)
+        variables = {"COMLAD_SERVER": f"{host}:{port}", "no_grpc_proxy": host}  # it is local
         variables["COMLAD_CACHE"] = "none"  # so that every run has the same setup bytes
         if not device.program:
             variables["COMLAD_DEVICE"] = write_ids(device.ids)
             variables |= {} if self._keys is None else {"COMLAD_KEYS": str(self._keys)}
-        output, directory = asyncio.subprocess.DEVNULL, None
+        output, directory = DEVNULL, None
         if device.script is not None:
             command += ["--", *(device.script.command or ())]
             variables |= script_environment(device.script, *device.ids)
@@ -186,7 +175,7 @@ class _Cluster:
             process = await _start(command, output, directory, **variables)
         except OSError as error:
             if error.errno == errno.EMFILE:
-                reason = f"cannot start {device.name}: too many open files"
+                reason = f"cannot start {_name(device.ids)}: too many open files"
                 raise ProcessError(f"{reason}; increase ulimit -n or --per-process") from error
             reason = f"cannot start [attack] command {command!r} ({error})"
             raise ConfigError(reason, key="attack.command", code="unavailable") from error
@@ -223,13 +212,12 @@ class _Cluster:
     async def _wait_for_scripts(self) -> None:
         """Give the scripts that have confirmed the final model any time to save it."""
         received = _read_summary(self._directory).get("final_model", {}).get("received", ())
-        scripts = {each.ids[0]: task for each, task in self._exits.items() if each.script}
-        for device, process_exit in scripts.items():
-            if device in received:
+        for device, process_exit in self._exits.items():
+            if device.script and device.ids[0] in received:
                 await asyncio.wait([process_exit])
-            elif not process_exit.done():
+            elif device.script and not process_exit.done():
                 fix = "if its script needs more time, increase devices.final_wait_s"
-                logger.warning("stopping device %d, which has not finished; %s", device, fix)
+                logger.warning("stopping %s, which has not finished; %s", _name(device.ids), fix)
 
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""
@@ -241,12 +229,11 @@ class _Cluster:
             raise
 
     async def _check_server(self) -> None:
-        """Wait until the server has exited; raise ProcessError if it failed."""
         if (reason := await self._server_exit) is not None:
             raise ProcessError(reason, max(self._processes[0].returncode or 1, 1))
 
     async def _pass_events(self, rounds: int) -> None:
-        while (event := await _next_event(self._processes[0])) is not None:
+        async for event in self._events:
             match event:
                 case {"event": "waiting", "devices": ids} if ids:
                     logger.warning("still waiting for %s to connect", _name(ids))
@@ -265,7 +252,6 @@ class _Cluster:
             self._watch(event)
 
     async def _first_failure(self) -> str | None:
-        """Wait for the first device failure and return its reason; None if all exit normally."""
         for process_exit in asyncio.as_completed(self._exits.values()):
             if (reason := await process_exit) is not None:
                 return reason
@@ -273,9 +259,9 @@ class _Cluster:
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
         with ExitStack() as stack:
-            if device.script:
+            if has_script := bool(device.script):
                 stack.callback(asyncio.ensure_future(_end_orphans(process)).cancel)
-            reason = await _failure(device.name, device.program, process, bool(device.script))
+            reason = await _failure(_name(device.ids), device.program, process, has_script)
         if reason is None and self._has_started:
             return None
         is_running = self._has_started and not (self._directory / "summary.json").exists()
@@ -285,9 +271,8 @@ class _Cluster:
             return None if self._failures.tolerates(device.ids[0], reason) else reason
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
-        if excluded.issuperset(device.ids):
-            return None
-        return reason or f"{device.name} exited before the run started"
+        reason = reason or f"{_name(device.ids)} exited before the run started"
+        return None if excluded.issuperset(device.ids) else reason
 
 
 def _name(ids: Sequence[int]) -> str:
@@ -306,9 +291,7 @@ async def _end_orphans(process: _Process) -> None:
     _signal(process, signal.SIGKILL)
 
 
-async def _failure(
-    name: str, program: str, process: _Process, has_script: bool = False
-) -> str | None:
+async def _failure(name: str, program: str, process: _Process, has_script: bool) -> str | None:
     """Wait for a process to exit, and return the reason if it failed.
 
     Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
@@ -320,34 +303,32 @@ async def _failure(
             if line := (await process.stderr.readline()).decode(errors="replace").rstrip():
                 if last:
                     print(last, file=sys.stderr)
-                last = line
-                if _PROGRESS_LINE.match(line):  # never the reason, so it need not be held back
-                    print(f"{name}: {line}", file=sys.stderr)
+                # Log lines and a script's output are never the reason, so they are not held back.
+                is_log, last = _PROGRESS_LINE.match(line), line
+                if is_log or (has_script and not line.startswith(f"{program}: ")):
+                    print(f"{name}: {line}" if is_log else line, file=sys.stderr)
                     last = ""
-                elif has_script and not line.startswith(f"{program}: "):  # the script's output
-                    print(line, file=sys.stderr)
-                    last = ""
-    status = await process.wait()
-    if status == 0:
+    if (status := await process.wait()) == 0:
         if last:
             print(last, file=sys.stderr)
         return None
     if status < 0:
         return f"{name} failed: killed by {signal.Signals(-status).name}"
     reason = last.removeprefix(f"{program}: ") or f"exit status {status}"
-    if (program, status) == ("comlad-byzantine", ATTACK_FAILED):
-        return reason  # already identifies the device
-    return f"{name} failed: {reason}"
+    names_device = (program, status) == ("comlad-byzantine", ATTACK_FAILED)
+    return reason if names_device else f"{name} failed: {reason}"
 
 
 def _device_commands(
     prepared: Prepared, per_process: int, directory: Path, state: Path | None, keys: Path | None
 ) -> list[_DeviceCommand]:
-    experiment = prepared.experiment
+    experiment, devices = prepared.experiment, prepared.experiment.devices
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     is_valid, hint = per_process == 1 or not experiment.uses_scripts, "each script is one device"
     require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
     experiment.check_compatibility("processes")
+    if (fleet := prepared.fleet) is not None:
+        fleet.network.check_emulated()
     honest, byzantine = device_processes(experiment, per_process)
     options = [*_security(keys), *(f"--code={path}" for path in code_directories(experiment))]
     if experiment.local.optimizer is not None:
@@ -355,19 +336,27 @@ def _device_commands(
     prepared.check_device_data()
     if prepared.device_source:
         options += ["--data", prepared.device_source]
+
+    def command(program: str, ids: tuple[int, ...], *more: str) -> _DeviceCommand:
+        module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
+        words = module_command(module, "--device", write_ids(ids), *options, *more)
+        if fleet is not None:
+            seconds, jitter = max(fleet.computers[i][:2] for i in ids)  # the slowest sets the pace
+            if seconds:
+                words += f"--step-seconds={seconds * fleet.gradients}", f"--step-jitter={jitter}"
+        return _DeviceCommand(ids, words, program, devices if devices.command else None)
+
     # All data is on this machine, so any privacy noise may be simulated.
-    honest_options = [*options, "--simulate-privacy", *["--report"] * bool(prepared.reporting)]
-    commands = [_device("comlad-device", ids, honest_options, prepared) for ids in honest]
-    if isinstance(attack := experiment.attack, ExternalAttack):
-        command = list(attack.command)
-        is_found = shutil.which(command[0]) is not None
-        require(is_found, "[attack] command", command, "must start with an executable program")
-        if (fleet := prepared.fleet) and any(fleet.computers[i].seconds for (i,) in byzantine):
-            logger.warning("[network] compute_s does not slow down the [attack] command")
-        return commands + [_DeviceCommand(ids, command) for ids in byzantine]
-    attack_options = [*options, "--experiment", str(directory.absolute() / "experiment.toml")]
-    attackers = [_device("comlad-byzantine", x, attack_options, prepared) for x in byzantine]
-    return commands + attackers
+    flags = ["--simulate-privacy", *["--report"] * bool(prepared.reporting)]
+    commands = [command("comlad-device", ids, *flags) for ids in honest]
+    if not isinstance(attack := experiment.attack, ExternalAttack):
+        file = f"--experiment={directory.absolute() / 'experiment.toml'}"
+        return commands + [command("comlad-byzantine", ids, file) for ids in byzantine]
+    is_found = shutil.which((words := list(attack.command))[0]) is not None
+    require(is_found, "[attack] command", words, "must start with an executable program")
+    if fleet and any(fleet.computers[i].seconds for (i,) in byzantine):
+        logger.warning("[network] compute_s does not slow down the [attack] command")
+    return commands + [_DeviceCommand(ids, words) for ids in byzantine]
 
 
 def _security(keys: Path | None) -> list[str]:
@@ -377,66 +366,31 @@ def _security(keys: Path | None) -> list[str]:
 def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[str]:
     """The command line of a server that prints its events as JSON, and exits after the run."""
     files = "--experiment", str(experiment), "--out", str(out)
-    return _program("comlad_server", "--json", "--stay=0", *files, *options)
+    return module_command("comlad_server", "--json", "--stay=0", *files, *options)
 
 
-def device_command(module: str, address: str, options: Sequence[str]) -> list[str]:
-    """The command line of comlad_device or comlad_device.byzantine, for a server at HOST:PORT."""
-    return _program(module, "--server", address, *options)
-
-
-def _device(
-    program: str, ids: tuple[int, ...], options: list[str], prepared: Prepared
-) -> _DeviceCommand:
-    if (fleet := prepared.fleet) is not None:
-        fleet.network.check_emulated()
-        seconds, jitter = max(fleet.computers[i][:2] for i in ids)  # the slowest sets the pace
-        if seconds:
-            options = [*options, f"--step-seconds={seconds * fleet.gradients}"]
-            options.append(f"--step-jitter={jitter}")
-    module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
-    command = _program(module, "--device", write_ids(ids), *options)
-    devices = prepared.experiment.devices
-    return _DeviceCommand(ids, command, program, devices if devices.command else None)
-
-
-def _program(module: str, *options: str) -> list[str]:
-    # -P keeps the current directory off sys.path, so plug-ins resolve as they do in this process.
+def module_command(module: str, *options: str) -> list[str]:
+    """The command line of one of our programs. With -P, plug-ins resolve as in this process."""
     level = "info" if logger.isEnabledFor(logging.INFO) else "error"
     level = "debug" if logger.isEnabledFor(logging.DEBUG) else level
     return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
 
 
-async def _start(
-    command: Sequence[str], stdout: int, directory: str | None = None, **variables: str
-) -> _Process:
-    return await asyncio.create_subprocess_exec(
-        *command,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=stdout,
-        stderr=asyncio.subprocess.PIPE,
-        cwd=directory,
-        env=process_environment() | variables,
-        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
-    )
-
-
-async def _next_event(server: _Process) -> dict[str, Any] | None:
-    """The server's next event; None if its stdout is closed."""
-    assert server.stdout is not None
-    return dict(json.loads(line)) if (line := await server.stdout.readline()) else None
+async def _start(command: list[str], stdout: int, cwd: str | None, **variables: str) -> _Process:
+    streams: dict[str, Any] = {"stdin": DEVNULL, "stdout": stdout, "stderr": PIPE}
+    # In a new session, Ctrl-C reaches only this process, which stops the others.
+    place = {"cwd": cwd, "env": process_environment() | variables, "start_new_session": True}
+    return await asyncio.create_subprocess_exec(*command, **(streams | place))
 
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
     """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
     running = {asyncio.create_task(p.wait()): p for p in processes if p.returncode is None}
-    for process in running.values():
-        _signal(process, first)
-    if running:
-        _, late = await asyncio.wait(running, timeout=_GRACE_S)
-        for wait in late:
-            _signal(running[wait], signal.SIGKILL)
-        await asyncio.wait(running)
+    for number, patience_s in (first, _GRACE_S), (signal.SIGKILL, None):
+        if waits := [wait for wait in running if not wait.done()]:
+            for wait in waits:
+                _signal(running[wait], number)
+            await asyncio.wait(waits, timeout=patience_s)
 
 
 def _signal(process: _Process, number: signal.Signals) -> None:

@@ -27,8 +27,7 @@ def script_environment(devices: Devices, device: int) -> dict[str, str]:
 class ScriptFailures:
     """Decides whether a run continues after a device's script has failed.
 
-    Args:
-        strict: Tolerate no failure. A study must not compare runs with different devices.
+    If `strict`, it never does: a study must not compare runs with different devices.
     """
 
     def __init__(self, experiment: Experiment, strict: bool) -> None:

@@ -3,10 +3,11 @@
 import asyncio
 import logging
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -32,8 +33,6 @@ from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
 from comlad.method import ScriptUpdate
 from comlad.privacy import NoisyGradients
-from comlad.process.congestion import AUTO
-from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     PROCESS_KEY_BYTES,
@@ -59,8 +58,8 @@ from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget
 from comlad_device._pending_reply import Computed, PendingReply
 from comlad_device._protection import check_privacy, protected_group
-from comlad_device._rpc import RoundClosedError, TrainStream, TransferLog, fetch_estimator_state
-from comlad_device._state_files import StateFiles, default_directory, warn_of_no_state
+from comlad_device._rpc import TrainStream, TransferLog, fetch_estimator_state
+from comlad_device._state_files import StateFiles, open_state_files
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_device.script import ScriptProcess
 
@@ -87,14 +86,13 @@ class _UnknownStateError(Exception):
 class Client:
     """Computes and sends the replies of the devices in one process until the run ends.
 
-    Most arguments are the options of comlad-device, or those of `Connector`.
+    Most arguments are the options of comlad-device.
 
     Args:
         attack: The attack of the Byzantine devices; None if all devices are honest.
         secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
             round. Without it, all devices of this process always attack.
-        state: The directory that preserves the devices' states across restarts. "auto" uses
-            `default_directory()` until the run ends, and only if the devices have an optimizer.
+        state: The value of --state; see `open_state_files`.
         final: Asks for the final model, which the local update's `evaluator` then receives.
         script: The training script that computes the device's updates; it gets the final model.
     """
@@ -106,17 +104,15 @@ class Client:
     attack_options: AttackOptions | None = None
     keys: Path | None = None
     connect_timeout_s: float | None = None
+    connector: Callable[[str, Path | None, float | None], Connector] = Connector
     code: tuple[Path, ...] = ()
     data: str | None = None
     reports: bool = False
-    keepalive_s: float = KEEPALIVE_S
-    max_outage_s: float = MAX_OUTAGE_S
     state: Path | Literal["auto"] | None = None
     ledger: Ledger | None = None
     simulates_privacy: bool = False
     datasets: Datasets = field(default_factory=Datasets)
     slowdown: Slowdown = field(default_factory=Slowdown)
-    congestion: str = AUTO
     final: FinalModel | None = None
     script: ScriptProcess | None = None
     # The remaining fields survive a reconnection to the same run.
@@ -138,10 +134,8 @@ class Client:
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
 
-        Raises:
-            ServerRefusedError: The server refused the devices, or its messages are invalid.
-            NoServerError: The server could not be reached within `connect_timeout_s`.
-            ConfigError: The certificates or state files are unusable, or the ledger refuses.
+        Raises the errors of `Connector.connected`. A ServerRefusedError may also be due to invalid
+        messages, and a ConfigError to the state files or the ledger.
         """
         if self.script is not None:
             self.final = self.final or FinalModel()
@@ -165,8 +159,7 @@ class Client:
         return rounds
 
     async def _train_until_over(self) -> int:
-        times = self.connect_timeout_s, self.keepalive_s, self.max_outage_s
-        connector = Connector(self.server, self.keys, *times, self.congestion)
+        connector = self.connector(self.server, self.keys, self.connect_timeout_s)
         while True:
             async with connector.connected() as channel:
                 try:
@@ -178,7 +171,7 @@ class Client:
                         reason = f"{error.code().name}: {error.details()}"
                         raise ServerRefusedError(reason) from error
                     if self.final is not None and self.final.rounds is not None:
-                        connector.limit_wait(_CONFIRM_S)
+                        connector.connect_timeout_s = min(self.connect_timeout_s or inf, _CONFIRM_S)
                     hint = " (stop the other process, or wait if its host is down)" * is_taken
                     connector.failed(f"{error.details()}{hint}", kind=error.code())
                 except (_UnknownStateError, ModelMismatchError) as error:
@@ -209,7 +202,7 @@ class Client:
         decoder, download = joined.decoder, None
         while True:
             if self._assignment is not None:
-                await self._answer(stream, joined.group)
+                await self._answer(stream, joined, self._assignment)
             match event := decoder.decode(await stream.read()):
                 case Assignment():  # a Round: the model, and these devices' tasks
                     self._assignment, download = event, None
@@ -218,7 +211,7 @@ class Client:
                     await self._pending.discard()
                     done, total = decoder.progress
                     download = download or TransferLog("downloading the model", total, done)
-                    download.advance_to(done)
+                    download.advance(done - download.done)
                 case pb.Checkpoints(rounds=rounds):
                     self._checkpoints = tuple(rounds)
                 case pb.StateRequest(device_id=device, sha256=digest) if self._committed:
@@ -232,22 +225,16 @@ class Client:
                         raise _UnknownStateError(reason)
                 case pb.FinalModel() if self.final is not None:
                     local = joined.group.method.local
-                    report = await self.final.receive(stream, event, joined.welcome, local)
-                    await stream.write([report])
+                    await self.final.receive(stream, event, joined.welcome, local)
                 case pb.Finished(rounds=count):
                     await stream.wait_closed()  # the server counts the bytes until then
                     return count
             del event  # the next model can reuse this one's memory
 
-    async def _answer(self, stream: TrainStream, group: DeviceGroup) -> None:
-        """Compute and send the reply to the round."""
-        assignment = self._assignment
-        assert assignment is not None
-        group = group.of_slots(assignment.slots)
-        try:
-            states = await self._states_before(stream, group, assignment)
-        except RoundClosedError:  # an empty reply asks for the next round
-            self._pending.start(assignment, Computed)
+    async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
+        group = joined.group.of_slots(assignment.slots)
+        if (states := await self._states_before(stream, group, assignment)) is None:
+            self._pending.start(assignment, Computed)  # an empty reply asks for the next round
         else:
             compute = partial(self._compute, group, assignment, states)
             may_block = group.method.local.evaluator is not None
@@ -278,8 +265,7 @@ class Client:
         self._history.forget_recovered()
         self._checkpoints = ()
         welcome = decode_welcome(sent, self.devices, self.code)
-        simulates, reports = self.simulates_privacy, self.reports
-        check_privacy(welcome, self.attack, self.ledger, simulates=simulates, reports=reports)
+        check_privacy(welcome, self.attack, self.ledger, self.simulates_privacy, self.reports)
         # These may change when a run is resumed, but with [privacy] the rounds determine the noise.
         run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
         if run != self._last_welcome:
@@ -288,7 +274,7 @@ class Client:
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.load()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
-        self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, reports=reports)
+        self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, self.reports)
         digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
         if not (arrays := self._own_data.arrays):
             arrays = await self.datasets.get(stream.channel, stream.token, digest)
@@ -314,16 +300,17 @@ class Client:
             self._own_data.encode(welcome)
             arrays = self._own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
-        if not self._has_loaded:
-            self._load_history(welcome)
+        if not self._has_loaded:  # continue from the states that an earlier process has saved
+            self._has_loaded = True
+            self._files = open_state_files(self.state, self.server, self._last_welcome or run)
+            self._history = self._files.load() if self._files else self._history
         if self.reports:
             every = welcome.evaluation_every
             evaluator = HeldOutEvaluator(welcome.problem, self._own_data.held_out, every)
             local = replace(group.method.local, evaluator=evaluator)
             group = replace(group, method=replace(group.method, local=local))
         dtype, buffers = group.method.local.objective.dtype, group.method.initial_buffers
-        decoder = RoundDecoder(welcome, dtype, self._model, buffers)
-        return _Joined(decoder, group, claims, welcome)
+        return _Joined(RoundDecoder(welcome, dtype, self._model, buffers), group, claims, welcome)
 
     async def _attach_script(self, welcome: Welcome, group: DeviceGroup) -> None:
         """Let the script check the server's model, and make it compute the device's updates."""
@@ -333,11 +320,9 @@ class Client:
                 raise ConfigError(message, key="problem.kind", code="conflict")
             return
         if self.script is None or len(group.devices) > 1:
-            message = (
-                "each device of this run needs its own training script; pass one --device, and "
-                "append the script's command, as in: -- python train.py"
-            )
-            raise ConfigError(message, key="--device", code="missing")
+            problem = "each device of this run needs its own training script"
+            fix = "pass one --device, and append the script's command, as in: -- python train.py"
+            raise ConfigError(f"{problem}; {fix}", key="--device", code="missing")
         welcome.check_compatibility(self.attack)
         (device,), (key,) = group.devices, group.keys
         await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
@@ -351,23 +336,6 @@ class Client:
         commits = run.audited and needs_commitments(run.device_state)
         self._committed = CommittedStates(run.estimator) if commits else None
 
-    def _load_history(self, welcome: Welcome) -> None:
-        """Continue from the states that an earlier process has saved for this run."""
-        self._has_loaded, run = True, repr(self._last_welcome)
-        try:
-            if isinstance(self.state, Path):
-                self._files = StateFiles(self.state, run)
-            elif self.state == "auto" and welcome.local.optimizer is not None:
-                self._files = StateFiles(default_directory(), self.server + run)
-        except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-            if self.state != "auto":
-                message = f"cannot write to the --state directory {self.state}: {error}"
-                raise ConfigError(message, key="--state", code="unwritable") from error
-            warn_of_no_state(error)
-        if self._files is not None:
-            logger.info("saving the devices' state in %s", self._files.directory)
-            self._history = self._files.load()
-
     def _close_files(self) -> None:
         if self._files is not None:
             self._files.close()
@@ -375,15 +343,16 @@ class Client:
 
     async def _states_before(
         self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
-    ) -> DeviceStates:
-        """The devices' states before a round. Lost states are fetched from the server."""
+    ) -> DeviceStates | None:
+        """The states before a round. Lost ones are fetched; None if the round closes first."""
         asked = assignment, group.devices, group.method.state
         states, lost = self._history.states_before(*asked)
         for slot in lost:
             assert assignment.last_accepted is not None  # only stateful devices can lose a state
             device = group.devices[slot]
             logger.info("device %d: fetching its lost estimator state from the server", device)
-            state = await fetch_estimator_state(stream, group, assignment, slot)
+            if (state := await fetch_estimator_state(stream, group, assignment, slot)) is None:
+                return None
             self._history.recover(device, assignment.last_accepted[slot], state)
         return self._history.states_before(*asked)[0] if lost else states
 

@@ -8,13 +8,13 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum, auto
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from comlad.config import EXPIRY_WARNING_S, SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
@@ -26,7 +26,7 @@ _TIMEOUT_S = 3.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 _PERIOD = "valid from {:%Y-%m-%d %H:%M} to {:%Y-%m-%d %H:%M} UTC"
 
-_Connect = Callable[[], socket.socket]
+_Connect = Callable[[], AbstractContextManager[socket.socket]]
 
 
 class Cause(IntEnum):
@@ -38,10 +38,7 @@ class Cause(IntEnum):
     KEYS = auto()  # one side rejects the other's certificate, or only one side uses TLS
 
 
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """A failed connection attempt and its explanation."""
-
+class Failure(NamedTuple):
     cause: Cause
     reason: str
 
@@ -52,7 +49,7 @@ def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) 
     if failure is None or proxy is None:
         return failure
     bypass = f"no_proxy={split_address(server)[0]} bypasses it"
-    return replace(failure, reason=f"through {proxy} ({bypass}): {failure.reason}")
+    return Failure(failure.cause, f"through {proxy} ({bypass}): {failure.reason}")
 
 
 def is_error_page(details: str) -> bool:
@@ -80,26 +77,23 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
     except (OSError, UnicodeError) as error:  # UnicodeError: for example, two dots in a row
         is_down = isinstance(error, OSError) and error.errno == socket.EAI_AGAIN
         return Failure(Cause.ROUTE, f"unknown host {host}" + " (DNS is unreachable)" * is_down)
+
+    @contextmanager
+    def connect(address: str) -> Iterator[socket.socket]:
+        with socket.create_connection((address, port), _TIMEOUT_S) as connection:
+            if proxy is not None:
+                proxy.open_tunnel(connection, server)
+            yield connection
+
     failures = []
     for address in dict.fromkeys(socket.getnameinfo(each[4], _NUMERIC)[0] for each in found):
-        failure = _try_handshake(partial(_connect, (address, port), proxy, server), context, keys)
+        failure = _try_handshake(partial(connect, address), context, keys)
         if failure is None or failure.cause >= Cause.DATES:
             return failure
         place = "" if address == host else f" at {address}"
-        failures.append(replace(failure, reason=failure.reason + place))
+        failures.append(Failure(failure.cause, failure.reason + place))
     reasons = ", ".join(each.reason for each in failures)
     return Failure(max(each.cause for each in failures), reasons)
-
-
-def _connect(address: tuple[str, int], proxy: Proxy | None, server: str) -> socket.socket:
-    connection = socket.create_connection(address, _TIMEOUT_S)
-    try:
-        if proxy is not None:
-            proxy.open_tunnel(connection, server)
-    except OSError:
-        connection.close()
-        raise
-    return connection
 
 
 def _try_handshake(connect: _Connect, context: ssl.SSLContext, keys: Keys | None) -> Failure | None:
@@ -139,12 +133,9 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
         context.load_verify_locations(cadata=keys.ca.decode("ascii"))
         context.load_cert_chain(keys.directory / "cert.pem", keys.directory / "key.pem")
     except (OSError, ValueError) as error:
-        raise ConfigError(
-            f"cert.pem, key.pem and ca.pem in {keys.directory} are invalid or do not match "
-            f"({error}); copy all three from the same directory created by comlad keys",
-            key="--keys",
-            code="mismatch",
-        ) from error
+        problem = f"cert.pem, key.pem and ca.pem in {keys.directory} are invalid or do not match"
+        fix = "copy all three from the same directory created by comlad keys"
+        raise ConfigError(f"{problem} ({error}); {fix}", key="--keys", code="mismatch") from error
     return context
 
 
@@ -153,16 +144,19 @@ def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
 
     In TLS 1.3, the client's handshake completes before the server checks the client's certificate.
     """
-    with connect() as connection:
-        with context.wrap_socket(connection, server_hostname=SERVER_NAME) as secure:
-            return secure.recv(1)
+    with connect() as plain, context.wrap_socket(plain, server_hostname=SERVER_NAME) as secure:
+        return secure.recv(1)
 
 
 def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _Connect) -> Failure:
     match error.verify_code:  # OpenSSL's X509_V_ERR_* constants
         case 9 | 10:
-            reason = f"the server's certificate is {_server_dates(connect)}, but {_now()}"
-            return Failure(Cause.DATES, reason)
+            dates = "valid for a different period"
+            with suppress(OSError, ValueError), connect() as plain:
+                with _tls_context(None).wrap_socket(plain) as secure:
+                    pem = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
+                dates = _PERIOD.format(*_validity(pem.encode()))
+            return Failure(Cause.DATES, f"the server's certificate is {dates}, but {_now()}")
         case 26 | 62:  # wrong purpose or wrong name
             found = "is not a comlad server certificate; start it with the keys in server/"
         case 7 | 18 | 19 | 20 | 21:
@@ -172,26 +166,15 @@ def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _C
     return Failure(Cause.KEYS, f"the server's certificate {found}")
 
 
-def _server_dates(connect: _Connect) -> str:
-    try:
-        with connect() as connection, _tls_context(None).wrap_socket(connection) as secure:
-            certificate = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
-        return _PERIOD.format(*_validity(certificate.encode()))
-    except (OSError, ValueError):
-        return "valid for a different period"
-
-
 def _explain_own_certificate(keys: Keys | None) -> Failure:
     """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
         return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
     start, end = _validity(keys.certificate)
-    return Failure(
-        Cause.DATES if datetime.now(UTC) < start else Cause.KEYS,
-        f"the server rejected {keys.directory / 'cert.pem'} ({_PERIOD.format(start, end)}; "
-        f"{_now()}); check the server's clock, and that this is a device or watcher certificate "
-        "from the server's CA",
-    )
+    file, dates = keys.directory / "cert.pem", f"{_PERIOD.format(start, end)}; {_now()}"
+    fix = "check the server's clock, and that this is a device or watcher certificate"
+    reason = f"the server rejected {file} ({dates}); {fix} from the server's CA"
+    return Failure(Cause.DATES if datetime.now(UTC) < start else Cause.KEYS, reason)
 
 
 def _validity(pem: bytes) -> tuple[datetime, datetime]:

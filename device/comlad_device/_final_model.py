@@ -24,31 +24,36 @@ _SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "e
 class FinalModel:
     """A device process's request for the final model; `directory` is the value of --save.
 
-    Attributes:
-        rounds: The number of rounds of the run; None until the model has been received.
-
-    Raises:
-        ConfigError: The directory is not writable, or already contains a model.
+    Raises ConfigError if the directory is not writable, or already contains a model.
     """
 
     def __init__(self, directory: Path | None = None) -> None:
-        self.directory = directory
-        self.rounds: int | None = None
+        self.directory, self._report = directory, b""
+        self.rounds: int | None = None  # of the run; None until the model has been received
         self._download = Datasets(what="final model")  # survives a reconnection
-        self._report = b""
-        if directory is not None:
-            _check_directory(directory)
+        if directory is None:
+            return
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            if not os.access(directory, os.W_OK):
+                raise PermissionError("permission denied")
+        except OSError as error:
+            message = f"cannot write to the --save directory {directory} ({error})"
+            raise ConfigError(message, key="--save", code="unwritable") from error
+        if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
+            message = f"{directory} already contains {', '.join(found)}; choose a different --save"
+            raise ConfigError(message, key="--save", code="exists")
 
     async def receive(
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
-    ) -> bytes:
-        """Download, save and evaluate the model once, and return the Report that confirms it."""
+    ) -> None:
+        """Download, save and evaluate the model once, and send the Report that confirms it."""
         if self.rounds != offer.rounds:
             digest = DatasetDigest(offer.size, offer.sha256)
             arrays = await self._download.get(stream.channel, stream.token, digest)
             self._report = await asyncio.to_thread(self._use, offer.rounds, arrays, welcome, local)
             self.rounds = offer.rounds
-        return self._report
+        await stream.write([self._report])
 
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the model could be saved."""
@@ -60,23 +65,9 @@ class FinalModel:
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         model, buffers, description = decode_final_model(arrays, local.objective)
         if (directory := self.directory) is not None:
-            write_model_directory(
-                directory, welcome.problem, local.objective, model, buffers, description=description
-            )
+            contents = welcome.problem, local.objective, model, buffers
+            write_model_directory(directory, *contents, description=description)
             logger.info("saved the final model in %s", directory)
         evaluator, ids = local.evaluator, welcome.devices
         metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []
         return encode_report(rounds, metrics)
-
-
-def _check_directory(directory: Path) -> None:
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        if not os.access(directory, os.W_OK):
-            raise PermissionError("permission denied")
-    except OSError as error:
-        message = f"cannot write to the --save directory {directory} ({error})"
-        raise ConfigError(message, key="--save", code="unwritable") from error
-    if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
-        message = f"{directory} already contains {', '.join(found)}; choose a different --save"
-        raise ConfigError(message, key="--save", code="exists")

@@ -8,19 +8,18 @@ To avoid a disk sync in every round, some rounds are reserved in advance. Unused
 released unless the process is killed.
 """
 
-import argparse
 import json
 import logging
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from comlad.config import DEVICE_ID, read_fields, require
+from comlad.config import NonNegativeInt, PositiveFloat, Validated, read_fields
 from comlad.errors import ConfigError, ErrorCode
-from comlad.privacy import NO_REPORTS, check_guarantee, epsilon_of, mu_of
+from comlad.privacy import check_guarantee, epsilon_of, mu_of
 from comlad.process.portability import lock, sync_directory
 
 logger = logging.getLogger(__name__)
@@ -32,30 +31,16 @@ _AHEAD = 0.05  # the largest fraction of a run that is reserved in advance
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """One run's line in the ledger.
+class Entry(Validated):
+    """One run's line in the ledger."""
 
-    Args:
-        run: A digest of the experiment settings that the devices know.
-        started: The UTC time at which the devices first joined.
-        noise: The noise multiplier σ.
-        clip: The clipping norm C.
-        records: The number of records m, summed over the devices of the process.
-        rounds: The number of noisy sums that each record has contributed to.
-        finished: True if the server has ended the run. Devices may rejoin an unfinished run.
-    """
-
-    run: str
-    started: str
-    noise: float
-    clip: float
-    records: int
-    rounds: int = 0
-    finished: bool = False
-
-    def __post_init__(self) -> None:
-        require(0 < self.noise < math.inf, "noise", self.noise, "must be a positive number")
-        require(self.rounds >= 0, "rounds", self.rounds, "must be at least 0")
+    run: str  # a digest of the experiment settings that the devices know
+    started: str  # the UTC time at which the devices first joined
+    noise: PositiveFloat  # the noise multiplier σ
+    clip: float  # the clipping norm C
+    records: int  # their number m, summed over the devices of the process
+    rounds: NonNegativeInt = 0  # the number of noisy sums that each record has contributed to
+    finished: bool = False  # the server has ended the run; until then, devices may rejoin it
 
     @property
     def mu_squared(self) -> float:
@@ -66,32 +51,10 @@ class Entry:
         return f"{text:{_LINE_BYTES - 1}}\n".encode()
 
 
-def open_ledger(options: argparse.Namespace, devices: Sequence[int]) -> "Ledger | None":
-    """Open the ledger in the options of comlad-device; None if they set no privacy budget."""
-    if options.ledger is None and options.max_epsilon is None:
-        return None
-    if None in (options.ledger, options.max_epsilon, options.data):
-        message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
-        raise ConfigError(message, code="missing")
-    if DEVICE_ID in options.data and not devices:
-        message = (
-            f"--device is required with --ledger if --data contains {DEVICE_ID}; otherwise, the "
-            "server could select data that belongs to a different ledger"
-        )
-        raise ConfigError(message, key="--device", code="missing")
-    if options.report:
-        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
-    if options.simulate_privacy:
-        message = "--simulate-privacy cannot be combined with --ledger"
-        raise ConfigError(message, key="--simulate-privacy", code="conflict")
-    return Ledger(options.ledger, options.max_epsilon, options.delta)
-
-
 class Ledger:
     """A ledger file, locked until it is closed or the process exits.
 
     The constructor and all methods that write raise ConfigError if the file is unusable.
-
     `max_epsilon` and `delta` are the budget for all runs. The experiment's δ is ignored, because
     the server chooses it.
     """
@@ -114,13 +77,10 @@ class Ledger:
                 raise self._error("is in use by a different process", "unavailable") from error
             self._entries = self._read()
             sync_directory(path.resolve().parent)
-            self._open_files = on_error.pop_all()
+            self.close = on_error.pop_all().close
         if not self._entries:  # a mistyped or relative path would silently reset the budget
             message = "%s is a new ledger; make sure that this data does not already have one"
             logger.warning(message, path.absolute())
-
-    def close(self) -> None:
-        self._open_files.close()
 
     def settle(self) -> None:
         """Release the unused reserved rounds, if the file is writable."""
@@ -158,11 +118,9 @@ class Ledger:
         assert self._current is not None
         run = self._entries[self._current]
         if self._spent + 1 / run.noise**2 > self._budget:
-            raise ConfigError(
-                f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
-                f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}",
-                key="--max-epsilon",
-            )
+            message = f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
+            message += f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}"
+            raise ConfigError(message, key="--max-epsilon")
         run = replace(run, rounds=run.rounds + 1)
         if self._ahead:
             self._check_file()

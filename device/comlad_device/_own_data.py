@@ -4,7 +4,7 @@ Apart from updates and reports, `OwnData.claims` is all that devices reveal abou
 """
 
 import logging
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 
 from comlad.attacks import Attack
 from comlad.config import error_context
@@ -28,18 +28,13 @@ logger = logging.getLogger(__name__)
 
 
 class OwnData:
-    """The local data of the devices in this process; `source` is the value of --data.
-
-    Attributes:
-        arrays: The training data; empty if the server sends it.
-        held_out: The held-out samples, by device ID.
-    """
+    """The local data of the devices in this process; `source` is the value of --data."""
 
     def __init__(
-        self, welcome: Welcome, source: str | None, attack: Attack | None, *, reports: bool = False
+        self, welcome: Welcome, source: str | None, attack: Attack | None, reports: bool
     ) -> None:
-        self.arrays: Arrays = {}
-        self.held_out: dict[int, Arrays] = {}
+        self.arrays: Arrays = {}  # the training data; empty if the server sends it
+        self.held_out: dict[int, Arrays] = {}  # by device ID
         self._reports = reports
         self._unscaled: dict[int, Samples] = {}  # kept until all column scales are known
         if not is_on_devices(welcome.problem):
@@ -51,13 +46,11 @@ class OwnData:
         if source is None:
             message = "--data is required: in this experiment, each device has its own data"
             raise ConfigError(message, key="--data", code="missing")
-        devices = welcome.devices
-        context: AbstractContextManager[None] = nullcontext()
-        if getattr(attack, "uses_honest_vectors", False):
-            devices = tuple(range(welcome.device_count))
-            context = error_context("an omniscient attack needs the data of every device:")
+        is_omniscient = getattr(attack, "uses_honest_vectors", False)
+        devices = tuple(range(welcome.device_count)) if is_omniscient else welcome.devices
         private = attack is None and welcome.privacy is not None and welcome.privacy.is_protected
-        with context:
+        why = "an omniscient attack needs the data of every device:"
+        with error_context(why) if is_omniscient else nullcontext():
             self._unscaled = read_device_samples(welcome.problem, source, devices, private=private)
         for device, own in self._unscaled.items():
             if own.is_empty is not None and own.is_empty.any():

@@ -11,12 +11,11 @@ from comlad.config import require
 from comlad.engine import Assignment
 from comlad.method import LocalUpdate
 
+_Clock = Callable[[], float]
+
 
 def within_budget(
-    assignment: Assignment,
-    local: LocalUpdate,
-    most: int,
-    clock: Callable[[], float] = time.monotonic,
+    assignment: Assignment, local: LocalUpdate, most: int, clock: _Clock = time.monotonic
 ) -> Assignment:
     """Limit each device to `most` steps, and to an equal share of its process's budget."""
     settings = local.settings
@@ -25,15 +24,14 @@ def within_budget(
     devices, load = assignment.task_subsets(local.coding).shape
     # Plain steps train on one subset after another, and an optimizer on all of them at once.
     passes = ceil(devices / local.objective.threads) * (1 if settings.optimizer else load)
-    share = settings.budget_s / passes
-    steps = [_TimedSteps(most, share, clock) for _ in range(devices)]
+    steps = [_TimedSteps(most, settings.budget_s / passes, clock) for _ in range(devices)]
     return replace(assignment, steps=steps)
 
 
 class _TimedSteps:
     """Implements `Steps`: stops before the first step that is expected to end too late."""
 
-    def __init__(self, count: int, seconds: float, clock: Callable[[], float]) -> None:
+    def __init__(self, count: int, seconds: float, clock: _Clock) -> None:
         self._count, self._seconds, self._clock = count, seconds, clock
         self._is_measured = False
 

@@ -33,13 +33,10 @@ class Computed(NamedTuple):
 # A computation runs in a thread if the previous one of its kind took longer than this. The process
 # can then tell the server that it is working, and reconnect in the meantime.
 _LONG_COMPUTATION_S = 0.5
-# The interval between Working messages.
-_WORKING_S = 10.0
+_WORKING_S = 10.0  # the interval between Working messages
 
 
 class PendingReply:
-    """The reply to the latest round of a device process, from its computation to its delivery."""
-
     def __init__(self) -> None:
         self._reply: tuple[Assignment, asyncio.Future[Computed]] | None = None
         self._seconds: dict[bool, float] = {}  # of the last computation, by `full_round`
@@ -75,11 +72,7 @@ class PendingReply:
         self._reply = replace(assignment, model=np.empty(0)), payloads  # lets the model be freed
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
-        """Send the reply from byte `offset` on, unless the stream ends before it is ready.
-
-        Raises:
-            MessageError: The server has asked for an offset beyond the end of the reply.
-        """
+        """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
         assert self._reply is not None
         assignment, payloads = self._reply
         while not payloads.done():
@@ -98,7 +91,7 @@ class PendingReply:
             await stream.write([DECLINED])
         try:
             await stream.write(_logged(reply_messages(assignment, result, offset), result, offset))
-        except ValueError as error:
+        except ValueError as error:  # the server has asked for an offset beyond the end
             raise MessageError(f"Welcome.resume: {error}", key="offset") from error
 
     async def discard(self) -> None:

@@ -28,17 +28,11 @@ from comlad_device._ledger import Entry, Ledger
 
 logger = logging.getLogger(__name__)
 
-# The number of Box-Muller pairs that are drawn at a time.
-_BLOCK = 4096
+_BLOCK = 4096  # the number of Box-Muller pairs that are drawn at a time
 
 
 def check_privacy(
-    welcome: Welcome,
-    attack: Attack | None,
-    ledger: Ledger | None,
-    *,
-    simulates: bool,
-    reports: bool,
+    welcome: Welcome, attack: Attack | None, ledger: Ledger | None, simulates: bool, reports: bool
 ) -> None:
     """Raise ConfigError unless the run's privacy is sound and matches the device's options.
 
@@ -72,8 +66,7 @@ def protected_group(
 ) -> DeviceGroup:
     """Enter a run in the ledger, and return a group that reads its records only through noise.
 
-    Raises:
-        ConfigError: δ is too large for the number of records, or the ledger refuses the run.
+    Raises ConfigError if δ is too large for the number of records, or the ledger refuses the run.
     """
     privacy, rounds = welcome.privacy, welcome.rounds
     assert privacy is not None
@@ -153,13 +146,11 @@ class _ProtectedMechanism:
 class _WithoutRecords(Objective):
     """The objective of a protected group: code that bypasses the mechanism fails."""
 
-    def __init__(self, objective: Objective) -> None:
-        self.dtype, self._dimension = objective.dtype, objective.dimension
-        self._initial = objective.initial
+    dimension = 0
 
-    @property
-    def dimension(self) -> int:
-        return self._dimension
+    def __init__(self, objective: Objective) -> None:
+        self.dtype, self.dimension = objective.dtype, objective.dimension
+        self._initial = objective.initial
 
     def initial(self, rng: Generator) -> NDArray[Any]:
         return self._initial(rng)

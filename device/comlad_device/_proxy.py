@@ -22,9 +22,7 @@ _MAX_RESPONSE_BYTES = 2**14
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy configured by an environment variable."""
-
-    variable: str
+    variable: str  # the environment variable that names it
     address: str  # HOST:PORT
     credentials: str = field(default="", repr=False)  # USER:PASSWORD, percent-encoded
 
@@ -52,11 +50,10 @@ class Proxy:
         if not (match := re.match(rb"HTTP/1\.\d (\d{3}[ -~]{0,80})", response)):
             raise ConnectionError("the response is not from an HTTP proxy")
         status = match[1].decode()
-        if status.startswith(("401", "407")):
-            form = f"http://USER:PASSWORD@{self.address}"
-            raise ConnectionError(f"the proxy responded with {status}; set {self.variable}={form}")
         if not status.startswith("2"):
-            raise ConnectionError(f"the proxy responded with {status}")
+            fix = f"; set {self.variable}=http://USER:PASSWORD@{self.address}"
+            needs_login = status.startswith(("401", "407"))
+            raise ConnectionError(f"the proxy responded with {status}{fix if needs_login else ''}")
 
 
 def proxy_for(server: str) -> Proxy | None:

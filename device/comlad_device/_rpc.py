@@ -64,7 +64,6 @@ class TrainStream:
         return anext(self._messages)
 
     async def wait_closed(self) -> None:
-        """Wait until the server has closed the stream."""
         await self._call.code()
 
     def _save_status(self, _: Any) -> None:
@@ -77,7 +76,7 @@ class TrainStream:
 
     async def _error(self) -> grpc.aio.AioRpcError:
         """The error with which the stream ended; UNAVAILABLE if the connection broke."""
-        await self._call.code()
+        await self.wait_closed()
         for _ in range(_STATUS_POLLS):
             if self._status is not None:
                 break
@@ -99,10 +98,6 @@ def _result_now(coroutine: Coroutine[Any, Any, Any]) -> Any:
     return None
 
 
-class RoundClosedError(Exception):
-    """The server has closed the round for which an estimator state was requested."""
-
-
 def fetch_dataset(
     channel: grpc.aio.Channel, token: bytes, digest: DatasetDigest, offset: int, what: str
 ) -> AsyncIterator[bytes]:
@@ -114,31 +109,23 @@ def fetch_dataset(
 
 async def fetch_estimator_state(
     stream: TrainStream, group: DeviceGroup, assignment: Assignment, slot: int
-) -> StateVectors:
-    """Recover the estimator state of the device `group.devices[slot]` from the server's copy.
-
-    Raises:
-        RoundClosedError: The assignment's round is closed.
-        AioRpcError: The server refused.
-        MessageError: The state does not match the estimator.
-    """
+) -> StateVectors | None:
+    """Download the estimator state of `group.devices[slot]`; None if the round has closed."""
     estimator, width = group.method.estimator, group.method.width
-    request = pb.FetchEstimatorStateRequest(
-        device_id=group.devices[slot], plan_id=assignment.plan_id, token=stream.token
-    )
+    device, plan_id = group.devices[slot], assignment.plan_id
+    request = pb.FetchEstimatorStateRequest(device_id=device, plan_id=plan_id, token=stream.token)
     limit = estimator_state_bound(width, estimator.state_size.server)
     size = estimator.state_size.server * width * np.dtype(group.method.dtype).itemsize
     log = TransferLog("downloading the estimator state", size)
     chunks = _fetch(stream.channel, "FetchEstimatorState", request, limit, log)
     try:
         data = b"".join([chunk async for chunk in chunks if chunk])
-    except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
-            raise RoundClosedError from error
-        raise
-    try:
         server_state = decode_estimator_state(data, width, group.method.dtype)
         return estimator.recover(server_state, assignment.model)
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            return None
+        raise
     except KeyError as error:
         raise MessageError(f"the estimator state has no vector {error}", code="missing") from error
 
@@ -168,22 +155,17 @@ class TransferLog:
         self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._action, self._total, self._clock = action, total, clock
-        self._done = self._offset = done
+        self.done = self._offset = done
         self._started = self._logged = clock()
 
-    def advance_to(self, done: int) -> None:
-        """Count all bytes up to the offset `done`."""
-        self.advance(done - self._done)
-
     def advance(self, size: int) -> None:
-        """Count `size` more bytes, and log a line if one is due."""
-        self._done, now = self._done + size, self._clock()
-        if now - self._logged < _LOG_INTERVAL_S or not self._offset < self._done < self._total:
+        self.done, now = self.done + size, self._clock()
+        if now - self._logged < _LOG_INTERVAL_S or not self._offset < self.done < self._total:
             return
-        self._logged, rate = now, (self._done - self._offset) / (now - self._started)
+        self._logged, rate = now, (self.done - self._offset) / (now - self._started)
         # A hostile server can announce a size whose duration overflows a timedelta.
-        left = timedelta(seconds=round(min((self._total - self._done) / rate, 1e9)))
-        fields = {"bytes": self._done, "total_bytes": self._total, "bytes_per_s": round(rate)}
+        left = timedelta(seconds=round(min((self._total - self.done) / rate, 1e9)))
+        fields = {"bytes": self.done, "total_bytes": self._total, "bytes_per_s": round(rate)}
         text = "%s: %.2f of %.2f MB at %.3f Mbit/s, %s left"
-        amounts = self._done / 1e6, self._total / 1e6, 8 * rate / 1e6
+        amounts = self.done / 1e6, self._total / 1e6, 8 * rate / 1e6
         logger.info(text, self._action, *amounts, left, extra=fields)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,17 +22,36 @@ from comlad.engine import DeviceState, DeviceStates, StateHistory
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.process.portability import lock, sync_directory
+from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
 
 _INDEX = "history.json"
 # Each mapped file counts against the limit of open files.
 _MAPPED_BYTES = 2**22
+_NOT_SAVED = (
+    "cannot save the devices' state (%s), so a restart would lose it; "
+    "pass a writable directory with --state"
+)
 
 
-def default_directory() -> Path:
-    """The state directory defined by the XDG Base Directory Specification."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
+def open_state_files(
+    option: Path | Literal["auto"] | None, server: str, run: Welcome
+) -> "StateFiles | None":
+    """Open a run's files in --state; "auto" is the XDG state directory, used with an optimizer."""
+    if option is None or (option == "auto" and run.local.optimizer is None):
+        return None
+    try:
+        if option != "auto":
+            return StateFiles(option, repr(run))
+        root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
+        return StateFiles(Path(root, "comlad"), server + repr(run))
+    except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
+        if option != "auto":
+            message = f"cannot write to the --state directory {option}: {error}"
+            raise ConfigError(message, key="--state", code="unwritable") from error
+        logger.warning(_NOT_SAVED, error)
+        return None
 
 
 class StateFiles:
@@ -45,13 +64,14 @@ class StateFiles:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
         self.directory.mkdir(0o700, parents=True, exist_ok=True)  # states can leak private data
         try:
-            self._lock = lock(self.directory)
+            self.close = lock(self.directory).close
         except BlockingIOError as error:
             message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error
         self._vectors: dict[str, NDArray[Any]] = {}  # by file name
         self._names: dict[int, str] = {}  # file names, by id() of the vector
         self._has_failed = False
+        logger.info("saving the devices' state in %s", self.directory)
 
     def load(self) -> StateHistory:
         """Load the saved history; return an empty one if it is missing or corrupt."""
@@ -73,9 +93,8 @@ class StateFiles:
             for device, state in after.items():
                 if state is not before.get(device):
                     simulated = state.simulated and written(state.simulated)
-                    states[device] = DeviceState(
-                        written(state.estimator), written(state.attack), simulated
-                    )
+                    own = written(state.estimator), written(state.attack)
+                    states[device] = DeviceState(*own, simulated)
         return states
 
     def save(self, history: StateHistory) -> None:
@@ -95,7 +114,7 @@ class StateFiles:
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
-                warn_of_no_state(error)
+                logger.warning(_NOT_SAVED, error)
             self._has_failed = True
             used.clear()  # an older history may contain rounds that the server has since repeated
         self._vectors = {name: each for name, each in self._vectors.items() if name in used}
@@ -108,10 +127,6 @@ class StateFiles:
 
     def delete(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
-
-    def close(self) -> None:
-        """Release the directory lock."""
-        self._lock.close()
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
@@ -133,8 +148,3 @@ class StateFiles:
             yield file
             file.flush()
             os.fsync(file.fileno())
-
-
-def warn_of_no_state(error: Exception) -> None:
-    message = f"cannot save the devices' state ({error}), so a restart would lose it"
-    logger.warning("%s; pass a writable directory with --state", message)

@@ -1,18 +1,20 @@
 """The comlad-device command, and the options and exit statuses shared with comlad-byzantine."""
 
-import argparse
 import asyncio
 import logging
 import os
 import sys
+from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from threadpoolctl import threadpool_limits
 
 from comlad.config import (
+    DEVICE_ID,
     OptionParser,
     PeerIdentity,
     check_address,
@@ -22,6 +24,7 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
+from comlad.privacy import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.congestion import CongestionControl, add_congestion_option
 from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
@@ -29,7 +32,7 @@ from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_device._diagnosis import warn_before_expiry
-from comlad_device._ledger import open_ledger
+from comlad_device._ledger import Ledger
 from comlad_device._pacing import Slowdown
 from comlad_device.script import ScriptError, ScriptProcess
 
@@ -48,22 +51,15 @@ def main(arguments: list[str] | None = None) -> None:
     """Run honest devices. See `run_program` for the exit statuses."""
     description = "Run one or more honest devices. The server sends them the experiment."
     parser = device_parser("comlad-device", description)
-    parser.add_argument(
-        "--report",
-        action="store_true",
-        help="hold out part of --data (20%% unless the experiment sets held_out), and send the "
-        "server the sample counts and the held-out metrics",
-    )
+    text = "hold out part of --data (20%% unless the experiment sets held_out), and send the "
+    text += "server the sample counts and the held-out metrics"
+    parser.add_argument("--report", action="store_true", help=text)
     text = "download the final model, and save it in this directory as the server does"
     parser.add_argument("--save", type=Path, metavar="DIR", help=text)
     add = parser.add_argument_group("differential privacy").add_argument
-    add(
-        "--ledger",
-        type=Path,
-        metavar="FILE",
-        help="join only runs with [privacy], add secret noise, and record the spent budget in this "
-        "file; always use the same file for the same data",
-    )
+    text = "join only runs with [privacy], add secret noise, and record the spent budget in this "
+    text += "file; always use the same file for the same data"
+    add("--ledger", type=Path, metavar="FILE", help=text)
     text = "total privacy budget for all runs in --ledger; the device stops before exceeding it"
     add("--max-epsilon", type=float, metavar="E", help=text)
     text = "delta of the privacy budget, regardless of the experiment's (default: %(default)g)"
@@ -73,23 +69,36 @@ def main(arguments: list[str] | None = None) -> None:
     run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)
 
 
-def _client_with_privacy(options: argparse.Namespace) -> "Client":
+def _client_with_privacy(options: Namespace) -> "Client":
     from comlad_device._final_model import FinalModel
 
     client = honest_client(options)
     client.final = FinalModel(options.save) if options.save or options.report else None
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
-    client.ledger = open_ledger(options, client.devices)
+    if options.ledger is None and options.max_epsilon is None:
+        return client
+    if None in (options.ledger, options.max_epsilon, options.data):
+        message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
+        raise ConfigError(message, code="missing")
+    if DEVICE_ID in options.data and not client.devices:
+        problem = f"--device is required with --ledger if --data contains {DEVICE_ID}"
+        reason = "otherwise, the server could select data that belongs to a different ledger"
+        raise ConfigError(f"{problem}; {reason}", key="--device", code="missing")
+    if options.report:
+        raise ConfigError(NO_REPORTS, key="--report", code="conflict")
+    if options.simulate_privacy:
+        message = "--simulate-privacy cannot be combined with --ledger"
+        raise ConfigError(message, key="--simulate-privacy", code="conflict")
+    client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
     return client
 
 
-def device_parser(program: str, description: str) -> argparse.ArgumentParser:
-    """Create a parser with the options of both device programs."""
+def device_parser(program: str, description: str) -> ArgumentParser:
     parser = OptionParser(prog=program, description=description)
     add = parser.add_argument
     text = "after --, a training script that calls comlad.join, such as: -- python train.py"
     add("command", nargs="*", metavar="COMMAND", help=text)
-    add("--for-parent", action="store_true", help=argparse.SUPPRESS)  # for comlad.join
+    add("--for-parent", action="store_true", help=SUPPRESS)  # for comlad.join
     add("--server", metavar="HOST:PORT", help="the server's address (default: $COMLAD_SERVER)")
     text = "device IDs, starting at 0 (default: $COMLAD_DEVICE, or all IDs in the certificate)"
     add("--device", metavar="I[,J-K]", help=text)
@@ -97,34 +106,18 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     add("--keys", type=Path, metavar="DIR", help=f"{text} (default: $COMLAD_KEYS)")
     text = "connect to a remote server without TLS (default: if $COMLAD_INSECURE is 1)"
     add("--insecure", action="store_true", help=text)
-    add(
-        "--data",
-        metavar="DATA",
-        help='local data for experiments with data = "devices": a file, a directory or '
-        "FILE.py:FUNCTION; {device} is replaced by each device's ID",
-    )
-    add(
-        "--code",
-        type=Path,
-        action="append",
-        default=[],
-        metavar="DIR",
-        help="directory with the Python files and models that the experiment refers to; each file "
-        "must be identical to the server's copy; may be repeated",
-    )
-    add(
-        "--state",
-        metavar="DIR",
-        help="directory for saving device state across restarts, or 'none'; by default, runs "
-        "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end",
-    )
-    add(
-        "--cache",
-        default=os.environ.get("COMLAD_CACHE"),
-        metavar="DIR",
-        help="directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
-        "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)",
-    )
+    text = 'local data for experiments with data = "devices": a file, a directory or '
+    text += "FILE.py:FUNCTION; {device} is replaced by each device's ID"
+    add("--data", metavar="DATA", help=text)
+    text = "directory with the Python files and models that the experiment refers to; each file "
+    text += "must be identical to the server's copy; may be repeated"
+    add("--code", type=Path, action="append", default=[], metavar="DIR", help=text)
+    text = "directory for saving device state across restarts, or 'none'; by default, runs "
+    text += "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end"
+    add("--state", metavar="DIR", help=text)
+    text = "directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
+    text += "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)"
+    add("--cache", default=os.environ.get("COMLAD_CACHE"), metavar="DIR", help=text)
     text = "exit if the server is unreachable for this long (default: keep trying)"
     add("--connect-timeout", type=float, metavar="SECONDS", help=text)
     add_keepalive_options(parser)
@@ -137,17 +130,19 @@ def device_parser(program: str, description: str) -> argparse.ArgumentParser:
     return parser
 
 
-def honest_client(options: argparse.Namespace) -> "Client":
+def honest_client(options: Namespace) -> "Client":
     """Check the options of `device_parser`, and create a client for honest devices."""
     from comlad_device._client import Client
     from comlad_device._datasets import Datasets
+    from comlad_device.connection import Connector
 
     if options.server is None:
         message = "the server's address is missing; pass --server HOST:PORT, or set COMLAD_SERVER"
         raise ConfigError(message, key="--server", code="missing")
     check_address("--server", options.server)
     check_keepalive(options.keepalive, options.max_outage_s)
-    CongestionControl(options.congestion)  # checks that it is available
+    pings = {"keepalive_s": options.keepalive, "max_outage_s": options.max_outage_s}
+    congestion = CongestionControl(options.congestion)
     if (timeout := options.connect_timeout) is not None:
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
@@ -160,14 +155,12 @@ def honest_client(options: argparse.Namespace) -> "Client":
         devices,
         keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
         connect_timeout_s=options.connect_timeout,
+        connector=partial(Connector, **pings, congestion=congestion),
         code=tuple(options.code),
         data=options.data,
-        keepalive_s=options.keepalive,
-        max_outage_s=options.max_outage_s,
         state=_directory(options.state),
         datasets=Datasets(_directory(options.cache)),
         slowdown=Slowdown(options.step_seconds, options.step_jitter),
-        congestion=options.congestion,
     )
 
 
@@ -188,11 +181,7 @@ def key_directory(
     return None if keys is None else read_keys(keys, identity).directory
 
 
-def run_program(
-    program: str,
-    options: argparse.Namespace,
-    make_client: Callable[[argparse.Namespace], "Client"],
-) -> None:
+def run_program(program: str, options: Namespace, create: Callable[[Namespace], "Client"]) -> None:
     """Run a client until the run is over.
 
     Exits with 2 for invalid options, with 3 if the attack fails, with 4 if the training script
@@ -208,7 +197,7 @@ def run_program(
             variables = {"COMLAD_DEVICE": options.device} if options.device else {}
             script = ScriptProcess(options.command, variables)
         _fill_in(options, script)
-        client = make_client(options)
+        client = create(options)
         client.script = script
         threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
         return_freed_memory()
@@ -234,11 +223,10 @@ def run_program(
         sys.exit({AttackError: ATTACK_FAILED, ScriptError: SCRIPT_FAILED}.get(type(error), 1))
 
 
-def _fill_in(options: argparse.Namespace, script: ScriptProcess | None) -> None:
+def _fill_in(options: Namespace, script: ScriptProcess | None) -> None:
     """Take unset options from the arguments of `comlad.join`, and then from the environment."""
-    environment: dict[str, Any] = {
-        name: os.environ.get(f"COMLAD_{name.upper()}") for name in ("server", "device", "keys")
-    }
+    names = "server", "device", "keys"
+    environment: dict[str, Any] = {x: os.environ.get(f"COMLAD_{x.upper()}") for x in names}
     environment["insecure"] = os.environ.get("COMLAD_INSECURE") == "1"
     for source in ({} if script is None else script.join_options(), environment):
         has_security = options.keys or options.insecure  # the two options exclude each other

@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -21,13 +21,8 @@ import grpc.aio
 
 from comlad.config import SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
-from comlad.process.congestion import AUTO, CongestionControl
-from comlad.process.grpc_settings import (
-    KEEPALIVE_S,
-    MAX_OUTAGE_S,
-    RETRANSMISSIONS_S,
-    keepalive_options,
-)
+from comlad.process import grpc_settings
+from comlad.process.congestion import CongestionControl
 from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
@@ -68,28 +63,21 @@ class NoServerError(Exception):
 
 @dataclass
 class Connector:
-    """Opens successive channels to a server. The caller reports the outcome of each one.
-
-    Args:
-        keys: The directory with the TLS keys; None disables TLS.
-        connect_timeout_s: How long to keep trying to connect (default: forever).
-    """
+    """Opens successive channels to a server. The caller reports the outcome of each one."""
 
     server: str
-    keys: Path | None = None
-    connect_timeout_s: float | None = None
-    keepalive_s: float = KEEPALIVE_S
-    max_outage_s: float = MAX_OUTAGE_S
-    congestion: str = AUTO
+    keys: Path | None = None  # the directory with the TLS keys; None disables TLS
+    connect_timeout_s: float | None = None  # None keeps trying forever
+    keepalive_s: float = grpc_settings.KEEPALIVE_S
+    max_outage_s: float = grpc_settings.MAX_OUTAGE_S
+    congestion: CongestionControl = field(default_factory=CongestionControl)
 
     def __post_init__(self) -> None:
         self._proxy = proxy = proxy_for(self.server)
-        self._socket = _SocketMonitor(proxy.address if proxy else self.server, self.congestion)
-        self._options = [
-            *_OPTIONS,
-            *keepalive_options(self.keepalive_s, self.max_outage_s),
-            ("grpc.enable_http_proxy", 0) if proxy is None else ("grpc.http_proxy", proxy.url),
-        ]
+        self._previous: dict[str, int] = {}  # a report's fields about the previous connection
+        route = ("grpc.enable_http_proxy", 0) if proxy is None else ("grpc.http_proxy", proxy.url)
+        pings = grpc_settings.keepalive_options(self.keepalive_s, self.max_outage_s)
+        self._options = [*_OPTIONS, *pings, route]
         self._was_admitted = self._is_admitted = False  # at any time; on the current channel
         self._since = monotonic()  # the last change of `_is_admitted`
         self._pause_s = 0.0
@@ -112,7 +100,7 @@ class Connector:
         except TimeoutError as error:
             reason = f"no server at {self.server} for {limit:g} seconds: {self._reason}"
             raise NoServerError(reason) from error
-        async with channel, self._socket.watching(channel):
+        async with channel, self._tuned(channel):
             yield channel
 
     def admitted(self) -> None:
@@ -120,10 +108,6 @@ class Connector:
         if not self._is_admitted:
             self._was_admitted = self._is_admitted = True
             self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
-
-    def limit_wait(self, seconds: float) -> None:
-        """Give up on an unreachable server after at most this long from now on."""
-        self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
 
     def failed(self, reason: str, kind: object = None) -> None:
         """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
@@ -154,13 +138,20 @@ class Connector:
                 continue
             # One unexplained failure is normal: the server may have started since the attempt.
             if failure is not None or was_unexplained:
-                self._report(failure or _UNEXPLAINED)
+                self._record(failure or _UNEXPLAINED)
             was_unexplained = failure is None
 
     async def _attempt(self, keys: Keys | None) -> grpc.aio.Channel | None:
         """Make one connection attempt; return None if it fails."""
+        target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
+        if keys is None:
+            channel = grpc.aio.insecure_channel(target, self._options)
+        else:
+            credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
+            name = ("grpc.ssl_target_name_override", SERVER_NAME)
+            channel = grpc.aio.secure_channel(target, credentials, [*self._options, name])
         async with AsyncExitStack() as stack:
-            channel = await stack.enter_async_context(self._new_channel(keys))
+            await stack.enter_async_context(channel)
             while (state := channel.get_state(True)) != grpc.ChannelConnectivity.READY:
                 if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                     return None
@@ -168,15 +159,7 @@ class Connector:
             stack.pop_all()
         return channel
 
-    def _new_channel(self, keys: Keys | None) -> grpc.aio.Channel:
-        target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
-        if keys is None:
-            return grpc.aio.insecure_channel(target, self._options)
-        credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
-        name = ("grpc.ssl_target_name_override", SERVER_NAME)
-        return grpc.aio.secure_channel(target, credentials, [*self._options, name])
-
-    def _report(self, failure: Failure) -> None:
+    def _record(self, failure: Failure) -> None:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
         if failure.cause < Cause.DATES:
             self._log(f"no server at {self.server} yet", failure.reason)
@@ -195,36 +178,18 @@ class Connector:
     def _lengthen_pause(self, longest_s: float) -> None:
         self._pause_s = min(max(2 * self._pause_s, _FIRST_PAUSE_S), longest_s)
 
-
-def is_transient(error: grpc.aio.AioRpcError) -> bool:
-    """Return True if a failed call may succeed on a new connection."""
-    return is_error_page(str(error.details())) or error.code() in (
-        grpc.StatusCode.UNAVAILABLE,
-        grpc.StatusCode.CANCELLED,
-        grpc.StatusCode.INTERNAL,  # a proxy has reset the stream
-    )
-
-
-class _SocketMonitor:
-    """Tunes the successive TCP connections to the server or its proxy, and reports retransmissions.
-
-    Only this host's kernel knows how much of the uplink was lost, so the server cannot count it.
-    """
-
-    def __init__(self, address: str, congestion: str) -> None:
-        self._address, self._congestion = address, CongestionControl(congestion)
-        self._previous: dict[str, int] = {}  # the report's fields about the previous connection
-
     @asynccontextmanager
-    async def watching(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
-        tcp = ConnectionIndex().find_by_port(split_address(self._address)[1])
-        if warning := self._congestion.apply(tcp, self._address):
+    async def _tuned(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
+        """Tune the channel's TCP connection, and report its retransmissions."""
+        address = self._proxy.address if self._proxy else self.server
+        tcp = ConnectionIndex().find_by_port(split_address(address)[1])
+        if warning := self.congestion.apply(tcp, address):
             logger.warning("%s", warning)
         if tcp is None:
             yield
             return
         with closing(tcp):
-            reporter = asyncio.create_task(self._report(channel, tcp))
+            reporter = asyncio.create_task(self._report_retransmissions(channel, tcp))
             try:
                 yield
             finally:
@@ -232,12 +197,20 @@ class _SocketMonitor:
                 self._previous["previous_sent"] = (info := tcp.read()).sent
                 self._previous["previous_acknowledged"] = info.acknowledged
 
-    async def _report(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
+    async def _report_retransmissions(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
+        """Only this host's kernel knows how much of the uplink was lost."""
         request, reported = pb.ReportRetransmissionsRequest, pb.ReportRetransmissionsRequest()
         report: Any = channel.unary_unary(_REPORT, request.SerializeToString)
         while tcp.is_remote:
-            await asyncio.sleep(RETRANSMISSIONS_S)
+            await asyncio.sleep(grpc_settings.RETRANSMISSIONS_S)
             if (claim := request(bytes=tcp.read().retransmitted, **self._previous)) != reported:
                 with suppress(grpc.aio.AioRpcError):  # the stream fails as well
                     await report(claim)
                     reported = claim
+
+
+def is_transient(error: grpc.aio.AioRpcError) -> bool:
+    """Return True if a failed call may succeed on a new connection."""
+    # INTERNAL means that a proxy has reset the stream.
+    is_broken = error.code().name in ("UNAVAILABLE", "CANCELLED", "INTERNAL")
+    return is_broken or is_error_page(str(error.details()))

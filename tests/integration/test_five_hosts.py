@@ -27,7 +27,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_deploy.processes import device_command, server_command
+from comlad_deploy.processes import module_command, server_command
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -104,8 +104,8 @@ def test_train_the_right_model_and_explain_every_delay(
     )
 
     def start(device: int, program: str = "comlad_device", *options: str) -> Any:
-        words = [*common, "--device", str(device), *options]
-        return hosts[device].start(device_command(program, f"{names[device]}:5757", words))
+        words = ["--server", f"{names[device]}:5757", *common, "--device", str(device), *options]
+        return hosts[device].start(module_command(program, *words))
 
     processes = [start(0), start(1)]
     first = server.start(serve)

@@ -21,7 +21,7 @@ from cluster import (
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements
-from comlad_deploy.processes import device_command, server_command
+from comlad_deploy.processes import module_command, server_command
 
 try:
     check_requirements()
@@ -69,7 +69,7 @@ class Cluster:
         attack = ["--attack", "sign-flip"] if index == 2 else []
         program = "comlad_device.byzantine" if attack else "comlad_device"
         address = f"{self.network.server_host(index)}:5757"
-        command = device_command(program, address, [*attack, "--device", str(index)])
+        command = module_command(program, "--server", address, *attack, "--device", str(index))
         return self._start(self.network.on_device(index, command))
 
     def rounds(self) -> list[dict[str, Any]]:

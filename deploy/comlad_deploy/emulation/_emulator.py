@@ -20,15 +20,10 @@ _FIRST_ADDRESS, _MAX_LINKS = IPv4Address("10.77.0.0"), 2**14  # each link has a 
 
 @dataclass(frozen=True, slots=True)
 class Emulator:
-    """A running emulated network. An `index` selects a device process and its link.
+    """A running emulated network. An `index` selects a device process and its link."""
 
-    Args:
-        server: The PID of the process that holds the server's namespace.
-        devices: The same for each device process.
-    """
-
-    server: int
-    devices: tuple[int, ...]
+    server: int  # the PID of the process that holds the server's namespace
+    devices: tuple[int, ...]  # the same for each device process
     _relay: Connection
 
     def on_server(self, command: list[str]) -> list[str]:
@@ -82,7 +77,6 @@ def emulate(
     """Create a link for each device process. Leaving the block stops all processes on the links.
 
     Args:
-        network: A [network] table.
         processes: The device IDs of each process, or the number of single-device processes.
         seed: The seed of the packet loss.
         lock_congestion: Forbid sockets to switch from the table's `congestion` to a different one.
@@ -99,8 +93,7 @@ def emulate(
         network.check(count)
     is_split = len(network.split(ids)) == len(ids)
     require(is_split, "processes", ids, "must not mix devices of different groups")
-    of_device = network.links(count)
-    links = [of_device[each[0]] for each in ids]
+    links = network.links(count)
     check_requirements()
     with ExitStack() as stack:
         middle = stack.enter_context(create_namespace())
@@ -113,7 +106,7 @@ def emulate(
             process = subprocess.Popen(relay, stdin=theirs.fileno(), start_new_session=True)
             stack.enter_context(process)
         emulator = Emulator(server, tuple(devices), stack.enter_context(ours))
-        emulator._call(links, network.server_link(), seed)
+        emulator._call([links[each[0]] for each in ids], network.server_link(), seed)
         yield emulator
 
 

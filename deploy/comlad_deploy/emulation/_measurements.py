@@ -35,19 +35,13 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """The state of an emulated network. The lists have one entry per link.
-
-    Args:
-        seconds: The result of `ExchangeTimer.means`.
-        late_s: The time during which at least one packet was overdue.
-        overruns: The packets that were lost only because the relay was too slow.
-    """
+    """The state of an emulated network. The lists have one entry per link."""
 
     up: Sequence[Counters]
     down: Sequence[Counters]
-    seconds: Sequence[Mapping[str, float]]
-    late_s: float
-    overruns: int
+    seconds: Sequence[Mapping[str, float]]  # the results of `ExchangeTimer.means`
+    late_s: float  # the time during which at least one packet was overdue
+    overruns: int  # the packets that were lost only because the relay was too slow
 
 
 @dataclass(slots=True)
@@ -140,12 +134,9 @@ def summarize(
             processes, measured.up, measured.down, measured.seconds, strict=True
         )
     ]
-    network: dict[str, Any] = {
-        "links": links,
-        "late_seconds": measured.late_s,
-        "overruns": measured.overruns,
-    }
-    added_s = measured.late_s  # an upper bound on the time that the relay added to the rounds
+    late_s, overruns = measured.late_s, measured.overruns
+    network: dict[str, Any] = {"links": links, "late_seconds": late_s, "overruns": overruns}
+    added_s = late_s  # an upper bound on the time that the relay added to the rounds
     if times and is_timed and any(measured.seconds):
         slowest = dict(max(measured.seconds, key=lambda parts: sum(parts.values())))
         slowest["server"] = server_s / len(times)
@@ -155,9 +146,9 @@ def summarize(
         added_s = min(added_s, len(times) * (slowest["stalls"] + max(0.0, rest)))
     problems = []
     if times and added_s > _MAX_LATE_SHARE * total_s:
-        problems.append(f"delivered packets late for {measured.late_s:.2g} s")
-    if measured.overruns:
-        problems.append(f"lost {measured.overruns:,} packets")
+        problems.append(f"delivered packets late for {late_s:.2g} s")
+    if overruns:
+        problems.append(f"lost {overruns:,} packets")
     network["is_distorted"] = bool(problems)
     if not problems:
         return {"network": network}

@@ -136,13 +136,9 @@ class Relay:
         for path in self._paths.values():  # reading the statistics resets them
             statistics = path.source.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
             self._overruns += struct.unpack("II", statistics)[1]
-        return Measurements(
-            up=[up.counters for up, _ in self._links],
-            down=[down.counters for _, down in self._links],
-            seconds=[up.timer.means() for up, _ in self._links],
-            late_s=self._late_s,
-            overruns=self._overruns,
-        )
+        up, down = ([paths[i].counters for paths in self._links] for i in (0, 1))
+        seconds = [path.timer.means() for path, _ in self._links]
+        return Measurements(up, down, seconds, self._late_s, self._overruns)
 
     def _read(self, path: _Path) -> None:
         offset = time.monotonic() - time.time()  # timestamps use the wall clock
@@ -163,11 +159,10 @@ class Relay:
         if path.is_cut:
             counters.dropped_packets += 1
         elif step < len(path.queues):
-            if (arrival := path.queues[step].arrival(due, size)) is None:
+            if (at := path.queues[step].arrival(due, size)) is None:
                 counters.dropped_packets += 1
             else:
-                event = arrival, next(self._order), path, step + 1, sent, frame
-                heapq.heappush(self._events, event)
+                heapq.heappush(self._events, (at, next(self._order), path, step + 1, sent, frame))
         else:
             now = time.monotonic()
             try:

@@ -8,9 +8,9 @@ keys, so that revoking a member also revokes its earlier keys.
 import logging
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 
@@ -25,7 +25,7 @@ from comlad.config import (
     unreadable,
 )
 from comlad.errors import ConfigError
-from comlad_deploy.files import write_key_file, writing
+from comlad_deploy.files import write_key_file
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
 from comlad_server import certificates
@@ -35,8 +35,7 @@ logger = logging.getLogger(__name__)
 _AUTHORITY_DAYS = 5 * 365
 
 
-@dataclass(frozen=True, slots=True)
-class IssuedKey:
+class IssuedKey(NamedTuple):
     """A private key and its certificate, in a directory to be copied to one host."""
 
     identity: PeerIdentity
@@ -45,10 +44,7 @@ class IssuedKey:
     new: bool  # False if the key already existed
 
 
-@dataclass(frozen=True, slots=True)
-class RevokedKey:
-    """A key that the server rejects even though its certificate has not expired."""
-
+class RevokedKey(NamedTuple):
     identity: PeerIdentity
     since: datetime
     expires: datetime
@@ -72,26 +68,28 @@ def make_keys(
     """
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
-    with writing(directory, "DIR"):
-        authority, validity = open_authority(directory, now, days), timedelta(days=days)
-        revoked, keys = revocations(directory, now), []
-        signed = [identity_of(each) for each in valid(_signed(directory), revoked)]
-        for identity in identities:
-            if identity != WATCHER and any(map(identity.overlaps, signed)):
-                logger.warning("skipping %s: a host's own key is already signed", identity)
-                continue
-            (own := directory / identity.directory).mkdir(mode=0o700, exist_ok=True)
-            write_key_file(own / "ca.pem", to_pem(authority.certificate))
-            if new := renew or _needs_key(own, revoked):
-                _save_replaced(directory, own / "cert.pem")
-                key = _x509.new_key()
-                cert = _x509.issue_certificate(authority, key.public_key(), identity, now, validity)
-                write_key_file(own / "key.pem", to_pem(key), 0o600)
-                write_key_file(own / "cert.pem", to_pem(cert))
-            else:
-                cert = certificates.check_keys(read_keys(own), identity)
-            keys.append(IssuedKey(identity, own, cert.not_valid_after_utc, new))
-        _copy_to_server(directory / "crl.pem")
+    authority, validity = open_authority(directory, now, days), timedelta(days=days)
+    revoked, keys = revocations(directory, now), []
+    signed = [identity_of(each) for each in valid(_signed(directory), revoked)]
+    for identity in identities:
+        if identity != WATCHER and any(map(identity.overlaps, signed)):
+            logger.warning("skipping %s: a host's own key is already signed", identity)
+            continue
+        (own := directory / identity.directory).mkdir(mode=0o700, exist_ok=True)
+        write_key_file(own / "ca.pem", to_pem(authority.certificate))
+        if new := renew or _needs_key(own, revoked):
+            with suppress(ConfigError):  # there may be no valid certificate yet
+                old = to_pem(load_certificate(own / "cert.pem"))
+                with (directory / "replaced.pem").open("ab") as replaced:
+                    replaced.write(old)
+            key = _x509.new_key()
+            cert = _x509.issue_certificate(authority, key.public_key(), identity, now, validity)
+            write_key_file(own / "key.pem", to_pem(key), 0o600)
+            write_key_file(own / "cert.pem", to_pem(cert))
+        else:
+            cert = certificates.check_keys(read_keys(own), identity)
+        keys.append(IssuedKey(identity, own, cert.not_valid_after_utc, new))
+    _copy_to_server(directory / "crl.pem")
     return keys
 
 
@@ -120,21 +118,16 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Aut
             return authority
         key = authority.key
     else:
-        _check_empty(directory)
+        expected = key_directories(directory)  # they already exist if each is a mounted volume
+        for entry in sorted(directory.iterdir()):
+            if entry.name not in expected or any(entry.iterdir()):
+                message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
+                raise ConfigError(message, code="exists")
         key = _x509.new_key()
         write_key_file(key_file, to_pem(key), 0o600)
     certificate = _x509.issue_authority(key, now, timedelta(days=_AUTHORITY_DAYS))
     write_key_file(file, to_pem(certificate))
     return _x509.Authority(key, certificate)
-
-
-def _check_empty(directory: Path) -> None:
-    """Allow only empty key directories, which already exist if each is a mounted volume."""
-    expected = key_directories(directory)
-    for entry in sorted(directory.iterdir()):
-        if entry.name not in expected or any(entry.iterdir()):
-            message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
-            raise ConfigError(message, code="exists")
 
 
 def _needs_key(directory: Path, revoked: Container[int]) -> bool:
@@ -149,7 +142,7 @@ def _needs_key(directory: Path, revoked: Container[int]) -> bool:
     return not file.exists()
 
 
-def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> None:
+def revoke_keys(directory: Path, members: str) -> None:
     """Revoke every key of the given members, such as "3,5-7,watcher".
 
     A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
@@ -162,8 +155,7 @@ def revoke_keys(directory: Path, members: str, now: datetime | None = None) -> N
         names = ", ".join(sorted(map(str, without_key))[:10])
         message = f"cannot revoke {members}: {directory} contains no key for {names}"
         raise ConfigError(message, key="--revoke", code="missing")
-    with writing(directory, "DIR"):
-        revocations(directory, now or datetime.now(UTC), [n for n in covered if covered[n]])
+    revocations(directory, datetime.now(UTC), [n for n in covered if covered[n]])
 
 
 def revocations(
@@ -199,23 +191,17 @@ def _parse_members(members: str) -> set[PeerIdentity]:
             "create new keys for all hosts in a different directory"
         )
         raise ConfigError(message, key="--revoke")
-    if names == [WATCHER.role]:
-        return {WATCHER}
-    ids = parse_ids("--revoke", ",".join(name for name in names if name != WATCHER.role))
+    numbers = [name for name in names if name != WATCHER.role]
+    ids = parse_ids("--revoke", ",".join(numbers)) if numbers else ()
     devices = {PeerIdentity.of_devices([device]) for device in ids}
     return devices | {WATCHER} if WATCHER.role in names else devices
 
 
 def list_revoked_keys(directory: Path) -> list[RevokedKey]:
     """List the revoked keys that have not expired yet, oldest revocation first."""
-    now = datetime.now(UTC)
-    dates = revocations(directory, now)
-    current = {c.serial_number: c for c in issued(directory) if c.not_valid_after_utc > now}
-    keys = [
-        RevokedKey(identity_of(each), dates[number], each.not_valid_after_utc)
-        for number, each in current.items()
-        if number in dates
-    ]
+    dates = revocations(directory, datetime.now(UTC))
+    found = {c.serial_number: c for c in valid(issued(directory), ()) if c.serial_number in dates}
+    keys = (RevokedKey(identity_of(c), dates[n], c.not_valid_after_utc) for n, c in found.items())
     return sorted(keys, key=lambda key: key.since)
 
 
@@ -227,14 +213,6 @@ def valid(found: Iterable[x509.Certificate], revoked: Container[int]) -> list[x5
 
 def _signed(directory: Path) -> list[x509.Certificate]:
     return [load_certificate(file) for file in sorted(directory.glob("signed/*.pem"))]
-
-
-def _save_replaced(directory: Path, file: Path) -> None:
-    """Append a certificate to replaced.pem before it is overwritten, if it exists and is valid."""
-    with suppress(ConfigError):
-        data = to_pem(load_certificate(file))
-        with (directory / "replaced.pem").open("ab") as replaced:
-            replaced.write(data)
 
 
 def issued(directory: Path) -> Iterator[x509.Certificate]:

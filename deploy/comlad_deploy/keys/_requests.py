@@ -12,9 +12,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comlad.config import SERVER, WATCHER, Keys, PeerIdentity, parse_ids, require
+from comlad.config import SERVER, WATCHER, Keys, PeerIdentity, parse_ids, read_file, require
 from comlad.errors import ConfigError, ErrorCode
-from comlad.runs import reading
 from comlad_deploy.files import write_key_file, writing
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
@@ -79,8 +78,7 @@ def sign_request(
 
 def install_certificate(directory: Path, file: Path, expected: str | None) -> x509.Certificate:
     """Check and install the output of `sign_request`; `expected` is the CA's fingerprint."""
-    with reading(file):
-        data, ca_file, key_file = file.read_bytes(), directory / "ca.pem", directory / "key.pem"
+    data, ca_file, key_file = read_file(file), directory / "ca.pem", directory / "key.pem"
     try:
         certificate, ca = x509.load_pem_x509_certificates(data)
         for each in (certificate, ca):
@@ -106,8 +104,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
 
 def _read_request(file: Path) -> _x509.PublicKey:
     """Return the public key of a PEM request, after checking its type and signature."""
-    with reading(file):
-        data = file.read_bytes()
+    data = read_file(file)
     try:
         key = (request := x509.load_pem_x509_csr(data)).public_key()
     except Exception as error:  # cryptography raises many types for invalid files

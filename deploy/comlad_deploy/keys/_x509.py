@@ -1,16 +1,16 @@
 """Issue, encode and load X.509 certificates, private keys and revocation lists."""
 
 import hashlib
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import PublicFormat
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
 from comlad.errors import ConfigError
@@ -24,10 +24,7 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 Request = x509.CertificateSigningRequest
 
 
-@dataclass(frozen=True, slots=True)
-class Authority:
-    """A certificate authority: its private key, and the certificate that every member trusts."""
-
+class Authority(NamedTuple):
     key: PrivateKey
     certificate: x509.Certificate
 
@@ -42,13 +39,9 @@ def issue_authority(key: PrivateKey, now: datetime, validity: timedelta) -> x509
     Its name depends only on the key, so the original and renewed certificates are interchangeable.
     """
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    name = _name(f"comlad authority {identifier.digest.hex()[:16]}")
-    return (
-        _builder(name, name, key.public_key(), now, validity)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs=True), critical=True)
-        .sign(key, hashes.SHA256())
-    )
+    name = x509.Name.from_rfc4514_string(f"CN=comlad authority {identifier.digest.hex()[:16]}")
+    builder = _builder(name, key.public_key(), now, validity, is_ca=True)
+    return builder.issuer_name(name).sign(key, hashes.SHA256())
 
 
 def issue_certificate(
@@ -62,10 +55,10 @@ def issue_certificate(
         purpose = ExtendedKeyUsageOID.SERVER_AUTH
     signer = authority.certificate
     validity = min(validity, signer.not_valid_after_utc - now)
+    subject = x509.Name.from_rfc4514_string(f"CN=comlad {identity.role}")
     return (
-        _builder(signer.subject, _name(f"comlad {identity.role}"), key, now, validity)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs=False), critical=True)
+        _builder(subject, key, now, validity, is_ca=False)
+        .issuer_name(signer.subject)
         .add_extension(x509.ExtendedKeyUsage([purpose]), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(_key_identifier(signer), critical=False)
@@ -93,7 +86,6 @@ def issue_revocation_list(
 
 
 def identity_of(certificate: x509.Certificate) -> PeerIdentity:
-    """Read the identity from a certificate created by `issue_certificate`."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     return parse_identity(uri)
@@ -142,39 +134,33 @@ def load_key(path: Path) -> PrivateKey:
 
 
 def _builder(
-    issuer: x509.Name, subject: x509.Name, key: PublicKey, now: datetime, validity: timedelta
+    subject: x509.Name, key: PublicKey, now: datetime, validity: timedelta, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     serial = int(fingerprint(key)[:19], 16) << SERIAL_RANDOM_BITS
+    usage = x509.KeyUsage(
+        digital_signature=not is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
     return (
         x509.CertificateBuilder()
-        .issuer_name(issuer)
         .subject_name(subject)
         .public_key(key)
         .serial_number(serial | x509.random_serial_number() % 2**SERIAL_RANDOM_BITS)
         .not_valid_before(now - _BACKDATED)
         .not_valid_after(now + validity)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
+        .add_extension(usage, critical=True)
     )
 
 
 def _key_identifier(signer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
     identifier = signer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
-
-
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
-
-
-def _usage(*, signs: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not signs,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=signs,
-        crl_sign=signs,
-        encipher_only=False,
-        decipher_only=False,
-    )

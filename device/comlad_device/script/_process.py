@@ -17,10 +17,8 @@ from comlad.problems import ExternalObjective
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Channel, Message, listen
 
-# Between SIGTERM and SIGKILL.
-_GRACE_S = 5.0
-# The interval between calls of `_still_waiting`.
-_POLL_S = 0.2
+_GRACE_S = 5.0  # between SIGTERM and SIGKILL
+_POLL_S = 0.2  # the interval between calls of `_still_waiting`
 
 
 class ScriptError(ComladError):
@@ -36,10 +34,6 @@ class ScriptProcess:
         variables: Additions to the script's environment.
         options: Further arguments of `subprocess.Popen`.
 
-    Attributes:
-        failure: Completes with the reason if the script leaves before it has the final model.
-        has_final_model: True once `finish` has been called, unless the script had left.
-
     Raises:
         ConfigError: The command cannot be started.
     """
@@ -47,6 +41,7 @@ class ScriptProcess:
     def __init__(
         self, command: Sequence[str], variables: Mapping[str, str] = {}, **options: Any
     ) -> None:
+        # Completes with the reason if the script leaves before it has the final model.
         self.failure: Future[str] = Future()
         self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
         self._listener, invitation = listen()
@@ -56,7 +51,7 @@ class ScriptProcess:
         self._welcome: dict[str, Any] | None = None
         self._task: tuple[int, int] | None = None  # the latest round and plan
         self._result: ScriptResult | None = None  # None while the script is training
-        self.has_final_model = False
+        self.has_final_model = False  # true after `finish`, unless the script had left
         self._kill = getattr(os, "killpg", os.kill) if "start_new_session" in options else os.kill
         self.initial: Array | None = None
         if command:
@@ -73,8 +68,8 @@ class ScriptProcess:
         Thread(target=self._read, daemon=True).start()
 
     def join_options(self) -> dict[str, Any]:
-        """Wait until the script calls `comlad.join`, and return the options that it has set."""
-        return {name: value for name, value in self._expect().fields.items() if value is not None}
+        """Wait until the script calls `comlad.join`, and return its connection options."""
+        return self._expect().fields
 
     def welcome(self, stage: ScriptUpdate, device: int, key: bytes, rounds: int) -> None:
         """Let the script compare its model with the server's; raises ScriptError on a mismatch."""

@@ -19,8 +19,7 @@ from comlad.errors import ConfigError
 from comlad.tensors import Array, Layout, Shapes, is_buffer, save_tensors, views
 
 _RECREATE = "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
-# The number of values of each frozen tensor that its checksum covers.
-_CHECKED_VALUES = 1024
+_CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
 
 
 def save_initial(model: Any, path: str | PathLike[str], *, keep_local: Iterable[str] = ()) -> None:
