@@ -30,10 +30,8 @@ _FILE_NAME = re.compile(r"[0-9a-f]{64}-([0-9]+)")
 class Datasets:
     """Provides the dataset of a run from memory, from the disk cache or from the server.
 
-    Args:
-        cache: The cache directory; "auto" follows the XDG Base Directory Specification, and None
-            disables the cache. If it fails, a warning is logged and downloads continue in memory.
-        what: The name of the download in log messages.
+    `cache` is the cache directory, "auto" for the XDG one, or None. If it fails, a warning is
+    logged and downloads continue in memory. `what` names the download in log messages.
     """
 
     def __init__(self, cache: Path | Literal["auto"] | None = None, what: str = "dataset") -> None:
