@@ -377,10 +377,10 @@ def module_command(module: str, *options: str) -> list[str]:
 
 
 async def _start(command: list[str], stdout: int, cwd: str | None, **variables: str) -> _Process:
-    streams: dict[str, Any] = {"stdin": DEVNULL, "stdout": stdout, "stderr": PIPE}
+    options: dict[str, Any] = {"stdin": DEVNULL, "stdout": stdout, "stderr": PIPE, "cwd": cwd}
+    options["env"] = process_environment() | variables
     # In a new session, Ctrl-C reaches only this process, which stops the others.
-    place = {"cwd": cwd, "env": process_environment() | variables, "start_new_session": True}
-    return await asyncio.create_subprocess_exec(*command, **(streams | place))
+    return await asyncio.create_subprocess_exec(*command, start_new_session=True, **options)
 
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
