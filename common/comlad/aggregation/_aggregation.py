@@ -254,10 +254,9 @@ def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Conte
 
 def non_finite_rows(vectors: Vectors) -> list[int]:
     """The rows that contain NaN or infinity."""
-    # A finite sum decides the usual case in one pass, without a copy.
-    if math.isfinite(np.einsum("ij->", vectors)):
-        return []
-    return [row for row, vector in enumerate(vectors) if not np.isfinite(vector).all()]
+    # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
+    suspects = np.flatnonzero(~np.isfinite(np.einsum("ij->i", vectors))).tolist()
+    return [row for row in suspects if not np.isfinite(vectors[row]).all()]
 
 
 def _weights_objection(component: Any) -> str | None:

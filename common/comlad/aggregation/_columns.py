@@ -139,8 +139,13 @@ def _sort(block: Vectors, trim: int) -> Floats:
 def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
     """Sort each column and drop `trim` rows at each end."""
     rows = list(block)
-    for low, high in _network(len(rows)):
-        rows[low], rows[high] = np.minimum(rows[low], rows[high]), np.maximum(rows[low], rows[high])
+    # Computing the unused outputs too would make the median 15% to 50% slower.
+    for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
+        first, second = rows[low], rows[high]
+        if is_low_used:
+            rows[low] = np.minimum(first, second)
+        if is_high_used:
+            rows[high] = np.maximum(first, second)
     return rows[trim : len(rows) - trim]
 
 
@@ -180,6 +185,17 @@ def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Ste
 def _truth_tables(n: int) -> list[int]:
     """The n rows, as bitmasks, of the matrix whose columns are all 2^n binary vectors."""
     return [sum(1 << column for column in range(2**n) if column >> row & 1) for row in range(n)]
+
+
+@cache
+def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
+    """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
+    used, steps = set(range(trim, n - trim)), []
+    for low, high in reversed(_network(n)):
+        if low in used or high in used:
+            steps.append((low, high, low in used, high in used))
+            used |= {low, high}
+    return tuple(reversed(steps))
 
 
 @cache

@@ -103,8 +103,10 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
         """Σ_j weights_j (c_j − M), shape (width,)."""
-        parts = [weights @ block for _, block in self._centered()]
-        return np.concatenate(parts, dtype=self.mean.dtype)
+        result = np.empty_like(self.mean, subok=False)
+        for columns, centered in self._centered():
+            result[columns] = weights @ centered
+        return result
 
     def _sum(self, term: Callable[[slice, NDArray[Any]], NDArray[Any]]) -> NDArray[np.float64]:
         """Sum a function over the blocks of `_centered`, in float64."""

@@ -78,7 +78,7 @@ class ReceivedRows:
     def explained_by_rounding(self, fit: CodewordFit) -> RowIndices:
         """The excluded rows of a fit that are about as close to its codeword as honest ones."""
         close = fit.excluded[self.deviations(fit) <= _PROJECTION_SLACK * self.max_distance]
-        return np.setdiff1d(close, self.erased)
+        return np.setdiff1d(close, self.erased) if len(close) else close  # setdiff1d is slow
 
     def fit_without(self, excluded: RowIndices) -> CodewordFit | None:
         """Fit a codeword to the remaining rows; None if no codeword is close enough."""

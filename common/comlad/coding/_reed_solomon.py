@@ -1,7 +1,7 @@
 """The cyclic code of DRACO as a Reed-Solomon code over the complex numbers."""
 
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -48,27 +48,21 @@ class ReedSolomonCode:
             rows[excluded] = 0
         # Solve only for the excluded rows, which is a smaller and equally well-conditioned system.
         syndrome = self.checks @ rows
-        basis, triangle = np.linalg.qr(self.checks[:, excluded])
+        basis, triangle = _factorize(self, tuple(excluded.tolist()))
         projected = basis.conj().T @ syndrome
         residual = syndrome - basis @ projected
         return CodewordFit(self, excluded, rows, residual, -np.linalg.solve(triangle, projected))
 
     def noise_gains(self, excluded: RowIndices) -> NDArray[np.float64]:
         """The noise gain from the included rows to each excluded one of a fit."""
-        return np.asarray(np.linalg.norm(self._interpolation(excluded), axis=1))
+        interpolation = _interpolation(self, tuple(excluded.tolist()))
+        return np.asarray(np.linalg.norm(interpolation, axis=1))
 
     def mean_noise_gain(self, excluded: RowIndices) -> float:
         """The noise gain from the included rows to the mean; 1/√n if none is excluded."""
-        weights = 1 + self._interpolation(excluded).sum(axis=0)
+        weights = 1 + _interpolation(self, tuple(excluded.tolist())).sum(axis=0)
         weights[excluded] = 0
         return float(np.linalg.norm(weights)) / self.n
-
-    def _interpolation(self, excluded: RowIndices) -> ComplexArray:
-        """The matrix that maps the rows to a fit's excluded rows, shape (|excluded|, n)."""
-        basis, triangle = np.linalg.qr(self.checks[:, excluded])
-        interpolation: ComplexArray = -np.linalg.solve(triangle, basis.conj().T @ self.checks)
-        interpolation[:, excluded] = 0
-        return interpolation
 
 
 @dataclass(frozen=True, eq=False)
@@ -107,6 +101,20 @@ def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
     weights = _weights(n, load)
     weights.flags.writeable = checks.flags.writeable = False
     return ReedSolomonCode(n, weights, checks)
+
+
+@lru_cache(maxsize=1)  # a decoder asks for the same rows several times in a round
+def _factorize(code: ReedSolomonCode, excluded: tuple[int, ...]) -> tuple[ComplexArray, ...]:
+    return np.linalg.qr(code.checks[:, excluded])
+
+
+@lru_cache(maxsize=1)
+def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexArray:
+    """The matrix that maps the rows to a fit's excluded rows, shape (|excluded|, n)."""
+    basis, triangle = _factorize(code, excluded)
+    interpolation: ComplexArray = -np.linalg.solve(triangle, basis.conj().T @ code.checks)
+    interpolation[:, excluded] = 0
+    return interpolation
 
 
 def _weights(n: int, load: int) -> ComplexArray:
