@@ -99,7 +99,8 @@ class GlobalModel:
 
         Raises RoundError if the result is not finite.
         """
-        arrays, parts = {}, dict(views(self._parameters, update))
+        parts = dict(views(self._parameters, update))
+        arrays = {}
         for name, current in self._arrays.items():
             if name in parts:
                 new = current.ravel() + parts[name].ravel()
@@ -221,7 +222,8 @@ class RobustAveraging(Validated):
                 found = f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s"
                 raise RoundError(f"{found}; increase f")
             # Missing clients may be honest, so they lower f only as far as the aggregator requires.
-            (weights, f), missing = self._weights(), sampled - n - len(self._rejected)
+            missing = sampled - n - len(self._rejected)
+            weights, f = self._weights()
             return weights, aggregation.largest_f(n, f, max(f - missing, 0))
         weighting = self._weighting()
         weighting.check(aggregation, "f")
@@ -233,7 +235,8 @@ class RobustAveraging(Validated):
 
     @np.errstate(over="ignore", invalid="ignore")
     def _next_model(self, model: GlobalModel) -> Arrays:
-        clients, (weights, f) = sorted(self.accepted), self._checked_weights()
+        weights, f = self._checked_weights()
+        clients = sorted(self.accepted)
         buffers = [self._trained[client].buffers for client in clients]
         first = self._trained[clients[0]].update
         updates = np.empty((len(clients), len(first)), first.dtype)

@@ -79,7 +79,8 @@ def aggregate(
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
         context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
-    count = sum(1 if weights is None else weighting.weights[i] for i in non_finite_rows(matrix))
+    not_finite = non_finite_rows(matrix)
+    count = len(not_finite) if context.weights is None else int(context.weights[not_finite].sum())
     if count > context.f:
         message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
         raise ConfigError(message, key="vectors", code="not-finite")

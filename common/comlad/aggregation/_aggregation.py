@@ -246,7 +246,7 @@ def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Conte
     if not (dropped := non_finite_rows(vectors)):
         return vectors, context
     finite = np.delete(np.arange(len(vectors)), dropped)
-    devices = context.devices and tuple(context.devices[row] for row in finite)
+    devices = None if context.devices is None else tuple(context.devices[row] for row in finite)
     left, kept = vectors[finite], replace(context, weights=of_rows(context.weights, finite))
     f = max(context.f - (context.count(vectors) - kept.count(left)), 0)
     return left, replace(kept, f=f, devices=devices)

@@ -97,7 +97,7 @@ def _smallest_diameter(ranks: NDArray[np.intp], size: int, ball: NDArray[np.intp
     # All members of the subset are within one diameter of each other.
     low = int(np.partition(ranks, size - 1, axis=1)[:, size - 1].min())
     high = int(ranks[np.ix_(ball, ball)].max())
-    diameter = bisect_left(range(high), True, low, key=is_feasible)
+    diameter = bisect_left(range(high), True, lo=low, key=is_feasible)
     clique = Conflicts(ranks > diameter).first_clique(size)
     assert clique is not None
     return clique
@@ -143,8 +143,9 @@ class Conflicts:
     def _cover(self, among: int, budget: int) -> int | None:
         """Like `cover`, but restricted to the vertices in `among`."""
         forced, is_reducible = 0, True
-        while is_reducible:
-            rest, degrees, is_reducible = among, {}, False
+        while is_reducible:  # first find the vertices that need no branching
+            is_reducible = False
+            rest, degrees = among, {}
             while rest := rest & among:
                 vertex = rest & -rest
                 rest ^= vertex
@@ -155,7 +156,9 @@ class Conflicts:
                     # A vertex with more conflicts than the budget is in every cover. If a vertex
                     # has a single conflict, some smallest cover contains its neighbor.
                     forced |= vertex if degree > budget else neighbors
-                    among, budget, is_reducible = among & ~forced, budget - 1, True
+                    among &= ~forced
+                    budget -= 1
+                    is_reducible = True
                 else:
                     degrees[vertex] = degree
             if budget < 0:

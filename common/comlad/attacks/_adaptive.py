@@ -25,6 +25,7 @@ from comlad.problems import Objective
 
 _PROGRESS = "progress"  # x* − x_0
 _DIRECTION = "direction"  # h
+_Classes = Annotated[tuple[int, ...], lambda x: len(x) > 0, "must name at least one class"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,7 @@ class SelectiveOmission(Validated):
         classes: The labels to suppress. If the problem has no labels, the numbers of the subsets.
     """
 
-    classes: Annotated[tuple[int, ...], bool, "must name at least one class"] = (1, 3, 8, 9)
+    classes: _Classes = (1, 3, 8, 9)
 
     uses_gradients = True  # it reads the labels
 

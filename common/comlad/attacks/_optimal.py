@@ -70,8 +70,9 @@ class _OptimalAttack(_KnowsAggregator, ABC):
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.f == 0:
             return "f = 0 searches without any Byzantine vector; use at least 1"
-        reason = "evaluations = 1 tries only the factor 0; use at least 2"
-        return reason if self.evaluations == 1 else None
+        if self.evaluations == 1:
+            return "evaluations = 1 tries only the factor 0; use at least 2"
+        return None
 
     def __call__(self, view: View) -> Vector:
         return view.honest_vectors.cached(self, lambda: self._worst(view))

@@ -80,7 +80,8 @@ class ModelReplacement(Backdoor):
     f: NonNegativeInt | None = None
 
     def __call__(self, view: View) -> Vector:
-        return (self.boost or view.device_count / (self.f or 1)) * view.honest
+        boost = self.boost or view.device_count / (self.f or 1)
+        return boost * view.honest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

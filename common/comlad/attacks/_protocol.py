@@ -92,7 +92,8 @@ class View:
         Raises:
             ConfigError: The task belongs to another device, and its subsets are unknown.
         """
-        tasks, subsets, objective = np.array([task], np.intp), self.subsets, self.objective
+        tasks = np.array([task], np.intp)
+        subsets, objective = self.subsets, self.objective
         if task != self.task:
             if self.permutation is None:
                 raise ConfigError(
