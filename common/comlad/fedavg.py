@@ -67,9 +67,7 @@ class GlobalModel:
     def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
         """Validate the arrays of a reply, which are a model or its difference from the global one.
 
-        Raises:
-            MessageError: An array is missing or unknown, has the wrong shape or dtype, or is not
-                finite.
+        Raises MessageError unless they are finite and match the global names, shapes and dtypes.
         """
         if missing := self._arrays.keys() - arrays.keys():
             raise MessageError(f"array {min(missing)!r} is missing", code="missing")
@@ -163,8 +161,7 @@ class RobustAveraging(Validated):
     def record_sample_count(self, client: Any, count: Any, key: str) -> None:
         """Record the sample count that a client reports under `key`; only its first count is used.
 
-        Raises:
-            MessageError: The client is not certified, or the count is missing or invalid.
+        Raises MessageError if the client is not certified, or the count is missing or invalid.
         """
         if self._certified and client not in self._certified:
             raise MessageError(f"the {self.noun} is not listed in `samples`", code="unexpected")
@@ -318,7 +315,6 @@ def read_array(name: str, sent: Any) -> NDArray[Any]:
 
 
 def check_buffers(buffers: str) -> None:
-    """Raise ConfigError unless the value is a regular expression."""
     try:
         re.compile(buffers)
     except (re.error, TypeError) as error:

@@ -191,7 +191,6 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         logger.warning("round %d: %s", self._round, text)
 
     def _shortfall(self, n: int) -> str | None:
-        """The reason why a round with n nodes is too small; None if it is large enough."""
         if self.weights is not None and self.f < 1:
             return None  # a fraction of the samples does not limit the number of nodes
         f = tolerated_count(self.f, n)

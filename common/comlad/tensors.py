@@ -36,20 +36,13 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Layout:
-    """The names and shapes of the tensors that the server and the devices share.
-
-    Args:
-        integers: The type of each buffer that holds integers or booleans.
-        dtype: The type of both vectors, "float32" or "float64".
-        frozen: A checksum of the frozen tensors, which all devices should have in common; None if
-            it is unknown.
-    """
+    """The names and shapes of the tensors that the server and the devices share."""
 
     parameters: Shapes
     buffers: Shapes
-    integers: Mapping[str, str]
-    dtype: str = "float32"
-    frozen: int | None = None
+    integers: Mapping[str, str]  # the type of each buffer that holds integers or booleans
+    dtype: str = "float32"  # the type of both vectors, "float32" or "float64"
+    frozen: int | None = None  # a checksum of the frozen tensors, if it is known
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -74,7 +67,6 @@ class Layout:
 
 
 def total_size(shapes: Shapes) -> int:
-    """The length of the flat vector of these tensors."""
     return sum(map(prod, shapes.values()))
 
 
@@ -113,8 +105,7 @@ def save_tensors(
 def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
     """Read a safetensors file. Unless `save_tensors` wrote it, `is_buffer` selects the buffers.
 
-    Raises:
-        ConfigError: The file is unreadable, has no parameters, or has values that are not finite.
+    Raises ConfigError if the file is unreadable, has no parameters, or has non-finite values.
     """
     # The library's numpy reader cannot load bfloat16.
     from safetensors import SafetensorError, deserialize, safe_open

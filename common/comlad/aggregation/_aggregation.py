@@ -253,7 +253,6 @@ def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Conte
 
 
 def non_finite_rows(vectors: Vectors) -> list[int]:
-    """The rows that contain NaN or infinity."""
     # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
     suspects = np.flatnonzero(~np.isfinite(np.einsum("ij->i", vectors))).tolist()
     return [row for row in suspects if not np.isfinite(vectors[row]).all()]

@@ -83,13 +83,10 @@ def by_columns(
     rows: int | None = None,
     out: NDArray[Any] | None = None,
 ) -> NDArray[Any]:
-    """Apply a column-wise function to a matrix, and return shape (Q,) or (n', Q).
+    """Apply a function from shape (n, w) to (w,) or (n', w) to all columns of a matrix.
 
-    Args:
-        function: Maps a block of shape (n, w) to shape (w,) or (n', w).
-        vectors: Shape (n, Q).
-        rows: The height of the function's intermediate matrix, which sets the block width.
-        out: An array for the result, which is rounded to its dtype.
+    `rows` is the height of the function's intermediate matrix, which sets the block width. If `out`
+    is given, it receives the result, rounded to its dtype.
     """
     n, dimension = rows or len(vectors), vectors.shape[1]
     width = WIDE if n <= _FEW else max(BLOCK // n // _ALIGNED * _ALIGNED, _ALIGNED)

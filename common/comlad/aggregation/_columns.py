@@ -26,17 +26,11 @@ MAX_DISTINCT = 6
 
 @dataclass(frozen=True, slots=True)
 class SortedColumns:
-    """A `ColumnReducer` that reduces the sorted values of each column to one number.
+    """A `ColumnReducer` that reduces the sorted values of each column to one number."""
 
-    Args:
-        reduce: Maps sorted columns of shape (n', w) to shape (w,).
-        trim: The number of values that are dropped at each end before `reduce`.
-        copies: The multiplicity of each of at most `MAX_DISTINCT` rows (default: 1).
-    """
-
-    reduce: Callable[[Columns], Floats]
-    trim: int = 0
-    copies: tuple[int, ...] | None = None
+    reduce: Callable[[Columns], Floats]  # from shape (n', w) to shape (w,)
+    trim: int = 0  # the number of values that are dropped at each end before `reduce`
+    copies: tuple[int, ...] | None = None  # the multiplicity of each of at most MAX_DISTINCT rows
 
     def __call__(self, block: Vectors) -> Floats:
         if self.copies is not None:

@@ -48,7 +48,6 @@ def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) ->
 
 
 def median_of(values: Floats, weights: Weights | None) -> float:
-    """The weighted median of n numbers."""
     if weights is None:
         return float(np.median(values))
     total = int(weights.sum())
@@ -57,7 +56,6 @@ def median_of(values: Floats, weights: Weights | None) -> float:
 
 
 def total_weight(weights: Weights | None, n: int) -> int:
-    """W for n vectors."""
     return n if weights is None else int(weights.sum())
 
 

@@ -176,6 +176,5 @@ class NeedsHonestMajority(Component):
 
 
 def require_enough(shortfall: str | None) -> None:
-    """Raise a ConfigError with the reason, unless it is None."""
     if shortfall is not None:
         raise ConfigError(shortfall, code="too-few-replies")

@@ -46,7 +46,6 @@ class MoNNA(NeedsHonestMajority):
 
 
 def trusted_row(trusted: int, context: Context) -> int:
-    """The row of the trusted device; raises ConfigError if there is none."""
     if context.devices is None:
         raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
     if trusted not in context.devices:

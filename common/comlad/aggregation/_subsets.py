@@ -141,7 +141,6 @@ class Conflicts:
         return clique if len(clique) == size else None
 
     def _cover(self, among: int, budget: int) -> int | None:
-        """Like `cover`, but restricted to the vertices in `among`."""
         forced, is_reducible = 0, True
         while is_reducible:  # first find the vertices that need no branching
             is_reducible = False

@@ -1,7 +1,4 @@
-"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine.
-
-Runs, `aggregate`, Flower and NVFlare all share this logic.
-"""
+"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine."""
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
@@ -25,23 +22,13 @@ _MAX_REPEATS = 10  # the maximum number of devices that get the same warning
 
 @dataclass(frozen=True, slots=True)
 class Weighting:
-    """The weights of all devices, including those that do not reply.
-
-    Args:
-        weights: The weight of each device, by ID or name.
-        tolerate: The fraction of the samples, or the number of devices, that may be Byzantine. A
-            number assumes that the largest devices are the Byzantine ones.
-        overstated: The reported and the certified count of each device that reports too many
-            samples.
-        noun: The word for a device in messages.
-        is_unbounded: True if a device can obtain any weight by reporting it.
-    """
+    """The weights of all devices by ID or name, including the devices that do not reply."""
 
     weights: Mapping[Any, int]
-    tolerate: int | float
-    overstated: Mapping[Any, tuple[int, int]]
-    noun: str
-    is_unbounded: bool
+    tolerate: int | float  # the fraction of the samples, or the number of largest devices, in F
+    overstated: Mapping[Any, tuple[int, int]]  # the reported count and the lower certified count
+    noun: str  # the word for a device in messages
+    is_unbounded: bool  # a device can obtain any weight by reporting it
 
     @classmethod
     def of(
@@ -56,11 +43,8 @@ class Weighting:
     ) -> "Weighting":
         """Weight each device by the minimum of its reported and its certified sample count.
 
-        Args:
-            cap: The maximum fraction of the weight for one device. Weights are truncated at the
-                largest t with t ≤ cap · Σ min(w_i, t) (Portnoy, Tirosh and Hendler,
-                arXiv 2004.04986).
-            are_measured: True if the counts were measured rather than reported by the devices.
+        `cap` is the maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
+        arXiv 2004.04986). `are_measured` means that the counts do not come from the devices.
         """
         certified = certified or {}
         over = {

@@ -37,23 +37,15 @@ _ROUNDING = float(np.finfo(np.float64).eps)
 
 @dataclass(frozen=True, eq=False)
 class ReceivedRows:
-    """The scaled rows of a received codeword, and their erasures.
-
-    Args:
-        rows: In units of `scale` and zero where erased; shape (n, Q).
-        scale: The largest magnitude in a typical row.
-        max_errors: The number of errors that the code can still locate.
-        row_norm: The typical norm of a row, in units of `scale`.
-        tolerance: The largest RMS of a codeword's parity checks, relative to `row_norm`.
-    """
+    """The scaled rows of a received codeword, and their erasures."""
 
     code: ReedSolomonCode
-    rows: ComplexArray
-    scale: float
+    rows: ComplexArray  # in units of `scale` and zero where erased; shape (n, Q)
+    scale: float  # the largest magnitude in a typical row
     erased: RowIndices
-    max_errors: int
-    row_norm: float
-    tolerance: float
+    max_errors: int  # the number of errors that the code can still locate
+    row_norm: float  # the typical norm of a row, in units of `scale`
+    tolerance: float  # the largest RMS of a codeword's parity checks, relative to `row_norm`
 
     @property
     def max_distance(self) -> float:
@@ -154,9 +146,8 @@ def decode(
 ) -> CodewordFit | None:
     """Fit a codeword without the erroneous rows; None if these cannot be determined.
 
-    Args:
-        attempts: The same rows with increasing tolerances; the first one with a fit is used.
-        suspects: The rows of the devices that were erroneous in the previous round.
+    `attempts` are the same rows with increasing tolerances; the first one with a fit is used.
+    `suspects` are the rows of the devices that were erroneous in the previous round.
     """
     for received in attempts:
         best = None  # the closest fit within the tolerance, and the rows that the locator found

@@ -29,17 +29,11 @@ _RESTARTS = 3
 
 @dataclass(frozen=True, eq=False)
 class ErrorLocator:
-    """A search for sets of rows whose removal leaves a codeword.
-
-    Args:
-        rows: The received rows, shape (n, Q), zero where erased. Random projections of the columns
-            are sufficient.
-        max_distance: The largest allowed distance between the included rows and a codeword.
-    """
+    """A search for sets of rows whose removal leaves a codeword."""
 
     code: ReedSolomonCode
-    rows: ComplexArray
-    max_distance: float
+    rows: ComplexArray  # shape (n, Q), zero where erased; random projections of the columns suffice
+    max_distance: float  # between the included rows and a codeword
     rng: Generator
 
     def candidates(

@@ -23,15 +23,11 @@ class ReedSolomonCode:
 
     Up to known factors, this is the W of DRACO, Section 4, with center frequency p = ⌊(m−1)/2⌋:
     W[i, i+t] = √n · exp(2πi·ip/n) · c_t.
-
-    Args:
-        weights: c, shape (load,); real if m is odd.
-        checks: The parity-check matrix, shape (load − 1, n), with orthonormal rows.
     """
 
     n: int
-    weights: ComplexArray
-    checks: ComplexArray
+    weights: ComplexArray  # c, shape (load,); real if m is odd
+    checks: ComplexArray  # the parity-check matrix, shape (load − 1, n), with orthonormal rows
 
     @property
     def parities(self) -> int:
