@@ -17,6 +17,7 @@ from comlad.aggregation._columns import (
     Columns,
     SortedColumns,
     _network,
+    _steps,
     column_means,
 )
 
@@ -67,6 +68,12 @@ def test_has_a_network_that_sorts(n: int) -> None:
             if values[low] > values[high]:
                 values[low], values[high] = values[high], values[low]
         assert values == sorted(bits)
+
+
+def test_skips_the_outputs_that_a_median_does_not_use() -> None:
+    outputs = sum(is_low_used + is_high_used for *_, is_low_used, is_high_used in _steps(9, 4))
+
+    assert outputs < 2 * len(_network(9))
 
 
 @pytest.mark.parametrize("n", [_FEW + 1, 100])
