@@ -80,5 +80,4 @@ def malformed(problem: str) -> MessageError:
 
 
 def not_finite(name: str, value: float) -> MessageError:
-    """The error for a scale or a value that is NaN or infinite."""
     return MessageError(f"{name} must be finite, but is {value}", key="values", code="not-finite")

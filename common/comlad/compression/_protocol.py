@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 import numpy as np
@@ -165,8 +166,12 @@ def is_batched(compressor: object, method: str) -> bool:
 
     The built-in sparsifiers Rice-code many vectors at once. Batch methods return checked results.
     """
-    cls, batch = type(compressor), f"{method}_batch"
-    return hasattr(cls, batch) and not replaces_only(cls, method, batch)
+    return _has_batch_method(cast("Any", type(compressor)), method)
+
+
+@cache  # the server asks for every reply
+def _has_batch_method(cls: type, method: str) -> bool:
+    return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:

@@ -321,12 +321,10 @@ def largest_magnitude(codes: NDArray[Any], width: int) -> int:
 
 
 def _require_zeros(codes: NDArray[Any], condition: str) -> None:
-    """Raise MessageError unless all codes are 0; for scales that allow only one value."""
     if codes.any():
         raise malformed(f"all codes must be 0 when {condition}")
 
 
 def require_zero_padding(data: Buffer, used_bits: int) -> None:
-    """Raise MessageError unless the unused bits of the last byte are 0."""
     if used_bits % 8 and data[-1] >> used_bits % 8:
         raise malformed("the unused bits of the last byte must be 0")

@@ -110,7 +110,8 @@ class RandomSparsification(DataIndependentSparsifier):
         return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
-        dimension, is_subclass = len(vectors[0]), type(self) is not RandomSparsification
+        dimension = len(vectors[0])
+        is_subclass = type(self) is not RandomSparsification  # it may override `draw_indices`
         if lazy or is_subclass or self.index != "auto" or dimension > _SHORT:
             return DataIndependentSparsifier._select(self, vectors, draws, lazy)
         return _short_subsets(draws, dimension, self.kept_count(dimension))
@@ -203,7 +204,9 @@ def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
     if count <= length // 2:
         chosen = _first_distinct(key, length, count)
     else:
-        chosen = np.delete(np.arange(length), _first_distinct(key, length, length - count))
+        is_kept = np.ones(length, bool)
+        is_kept[_first_distinct(key, length, length - count)] = False
+        chosen = np.flatnonzero(is_kept)
     subset = (chosen + length * np.arange(parts)[:, None]).reshape(-1)
     subset.flags.writeable = False
     return subset

@@ -85,7 +85,7 @@ class BaseSparsifier(Validated, ABC):
             payload.indices = indices
             payloads.append(second_stage(payload, own) if second_stage else payload)
         if self.mask_scope == "none":
-            codes = encode_rows(np.array([payload.indices for payload in payloads]), dimension)
+            codes = encode_rows(_as_matrix([payload.indices for payload in payloads]), dimension)
             for payload, code in zip(payloads, codes, strict=True):
                 payload.index_bytes = code
         return payloads
@@ -166,8 +166,7 @@ class TopK(BaseSparsifier):
         if self.chunk is not None:
             _, counts = self._chunks(dimension)
             return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
-        rows = vectors[0][None] if n == 1 else np.array(vectors)  # a long vector is not copied
-        flat = _largest_of_rows(rows, np.full(n, self.kept_count(dimension)))
+        flat = _largest_of_rows(_as_matrix(vectors), np.full(n, self.kept_count(dimension)))
         return list(flat.reshape(n, -1) - dimension * np.arange(n)[:, None])
 
     def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
@@ -191,6 +190,11 @@ class TopK(BaseSparsifier):
         length = min(self.chunk or dimension, dimension)
         bounds = np.append(np.arange(0, dimension, length), dimension)
         return bounds, np.diff(bounds * self.kept_count(dimension) // dimension)
+
+
+def _as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
+    """Stack rows of equal length. A single row, which may be very long, is not copied."""
+    return np.asarray(rows[0])[None] if len(rows) == 1 else np.array(rows)
 
 
 def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int64]) -> Indices:

@@ -245,7 +245,6 @@ def sends_gradients(estimator: Estimator) -> bool:
 
 
 def compressor_conflict(message: str) -> ConfigError:
-    """The error for a compressor that an estimator cannot use."""
     return ConfigError(message, key="compressor.kind", code="conflict")
 
 

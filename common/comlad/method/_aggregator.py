@@ -55,40 +55,25 @@ class Skipped(NamedTuple):
 
 
 class AggregatorInput(NamedTuple):
-    """Everything an aggregator needs in a round, apart from the vectors.
-
-    Args:
-        tasks: T_i of all N devices, shape (N,).
-        state: The stage's state after the previous round.
-        measure: If true, the result includes the distances.
-    """
+    """Everything an aggregator needs in a round, apart from the vectors."""
 
     context: Context
     seed: int
     round: int
-    tasks: NDArray[np.intp]
-    state: _Arrays
-    measure: bool
+    tasks: NDArray[np.intp]  # T_i of all N devices, shape (N,)
+    state: _Arrays  # the stage's state after the previous round
+    measure: bool  # if true, the result includes the distances
 
 
 class Aggregate(NamedTuple):
-    """The result of the aggregator stage.
+    """The result of the aggregator stage."""
 
-    Args:
-        values: g_t, shape (Q,) or that of `columns`; or the reason why there is no aggregate.
-        columns: The ascending coordinates outside which g_t is zero; None for all.
-        is_scratch: If true, no one else holds `values`, and the next stage may overwrite it.
-        distances: ‖v_i − g_t‖ of each vector; empty if it was not measured.
-        kept: g_t for the next round; None if no stage needs it, since it is as large as the model.
-        state: The stage's new state, such as the devices that a decoder suspects.
-    """
-
-    values: Vector | Skipped
-    columns: NDArray[Any] | None = None
-    is_scratch: bool = False
-    distances: Sequence[float] = ()
-    kept: Vector | None = None
-    state: _Arrays = MappingProxyType({})
+    values: Vector | Skipped  # g_t, shape (Q,) or that of `columns`
+    columns: NDArray[Any] | None = None  # the ascending coordinates outside which g_t is zero
+    is_scratch: bool = False  # no one else holds `values`, so the next stage may overwrite it
+    distances: Sequence[float] = ()  # ‖v_i − g_t‖ of each vector; empty if it was not measured
+    kept: Vector | None = None  # g_t for the next round; None unless a stage needs it
+    state: _Arrays = MappingProxyType({})  # the stage's new state
     suspects: tuple[int, ...] = ()
     decode_failed: bool = False
 
@@ -105,22 +90,15 @@ class Collector(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class RoundAggregator:
-    """Aggregates a dense matrix of shape (n, width); the base class of all aggregator stages.
-
-    Args:
-        keeps_aggregate: True if the next round needs this round's aggregate.
-        allows_columns: True if the server optimizer can apply an aggregate with `columns`.
-        may_overflow: True if the server derives the vectors from the replies, so that they may not
-            be finite even though every accepted reply is.
-    """
+    """Aggregates a dense matrix of shape (n, width); the base class of all aggregator stages."""
 
     aggregation: Aggregation
     width: int
     dtype: np.dtype[Any]
     model_dtype: np.dtype[Any]
-    keeps_aggregate: bool
-    allows_columns: bool
-    may_overflow: bool
+    keeps_aggregate: bool  # the next round needs this round's aggregate
+    allows_columns: bool  # the server optimizer can apply an aggregate with `columns`
+    may_overflow: bool  # the vectors are derived from the replies, so they may not be finite
 
     # True if the aggregate is zero outside the round's shared mask.
     uses_shared_mask: ClassVar[bool] = False

@@ -100,20 +100,13 @@ class Downlink:
 
 
 class ModelUpdate(NamedTuple):
-    """C(x − w) of one round in its wire format.
+    """C(x − w) of one round in its wire format."""
 
-    Args:
-        base: The id of the model to which the update is added.
-        kept: The number of values.
-        indices: Their Rice-coded coordinates; empty if all are sent, or a mask determines them.
-        mask_key: The key of that shared mask, or empty.
-    """
-
-    base: int
-    kept: int
+    base: int  # the id of the model to which the update is added
+    kept: int  # the number of values
     values: bytes
-    indices: bytes
-    mask_key: bytes
+    indices: bytes  # Rice-coded; empty if all coordinates are sent, or a mask determines them
+    mask_key: bytes  # the key of that shared mask, or empty
 
     @property
     def payload_bytes(self) -> int:
@@ -122,17 +115,11 @@ class ModelUpdate(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SentModel:
-    """The devices' copy of the model, which is the state of a compressed downlink.
+    """The devices' copy of the model, which is the state of a compressed downlink."""
 
-    Args:
-        model: w, with the type of x and shape (Q,).
-        id: 64 bits of a SHA-256 chain over x_0 and all updates.
-        updates: The latest updates, oldest first. Together they are shorter than w.
-    """
-
-    model: Vector
-    id: int
-    updates: tuple[ModelUpdate, ...] = ()
+    model: Vector  # w, with the type of x and shape (Q,)
+    id: int  # 64 bits of a SHA-256 chain over x_0 and all updates
+    updates: tuple[ModelUpdate, ...] = ()  # the latest, oldest first; together shorter than w
 
     @classmethod
     def first(cls, model: Vector) -> "SentModel":
@@ -160,17 +147,14 @@ class SentModel:
 
 @dataclass(frozen=True, slots=True)
 class DownlinkStage:
-    """Sends x_t itself, or with `bits` the change C(x_{t+1} − w_t) that devices add to w_t.
-
-    Its state is a `SentModel`; None without `bits`.
-    """
+    """Sends x_t itself, or with `bits` the change C(x_{t+1} − w_t) that devices add to w_t."""
 
     settings: Downlink
     seed: int
     masked_by: Compressor | None  # the compressor whose shared mask confines each step
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
-        """The stage's state for a model; raises ConfigError if the saved arrays do not fit it."""
+        """The stage's state, None without `bits`; raises ConfigError if `saved` does not fit."""
         if self.settings.bits is None:
             return None
         if not saved:

@@ -104,12 +104,13 @@ class LocalTraining(Objective):
         updates = np.empty((len(subsets), len(model)), self.dtype)
 
         def train(row: int) -> None:
-            task, update = (subsets[[row]], samples and samples[row : row + 1]), updates[row]
+            subset, update = subsets[[row]], updates[row]
+            own = None if samples is None else samples[row : row + 1]
             if self._local.optimizer is None:
-                self.sum_gradients(model, *task, update, self._all_steps)
+                self.sum_gradients(model, subset, own, update, self._all_steps)
             else:
                 update[:] = model
-                self.optimize(update, *task, {})
+                self.optimize(update, subset, own, {})
                 np.subtract(model, update, out=update)
 
         map_rows(train, len(subsets), self.base.threads)
@@ -145,12 +146,8 @@ class LocalTraining(Objective):
     ) -> StateVectors:
         """Take one device's optimizer steps in a round, and return the optimizer's new state.
 
-        Args:
-            model: The start model, shape (Q,); updated in place.
-            subsets: The device's subsets, shape (d,). Each step uses the mean of their gradients.
-            samples: The minibatches of each subset, shape (K, b); None for all samples.
-            state: The device's state. It is not modified, because the reply may be rejected.
-            steps: The steps to take (default: all K).
+        `model` is updated in place, but `state` is not, because the reply may be rejected. Each of
+        the `steps` (default: all K) uses the mean gradient of the device's d `subsets`.
         """
         optimizer, is_new = self._local.optimizer, TRAINED_ROUNDS not in state
         assert optimizer is not None

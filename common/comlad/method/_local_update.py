@@ -48,14 +48,9 @@ class SiteEvaluator(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class LocalUpdate:
-    """The coded gradient at x_t (LAD, Algorithm 1); the base class of all local updates.
+    """The coded gradient at x_t (LAD, Algorithm 1); the base class of all local updates."""
 
-    Args:
-        objective: The functions f_1..f_N. It may lack subsets that these devices never compute.
-        evaluator: Provides the metrics that devices report; None if they report none.
-    """
-
-    objective: Objective
+    objective: Objective  # f_1..f_N; it may lack subsets that these devices never compute
     coding: Coding
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
@@ -121,14 +116,16 @@ class LocalUpdate:
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         """The coded gradient of each device at a model, shape (M, width)."""
+        subsets = batch.subsets.ravel()
+        rows = np.arange(len(subsets)).reshape(batch.subsets.shape)
         if batch.samples is None:
-            needed = np.bincount(batch.subsets.ravel()).nonzero()[0]  # faster than np.unique
-            gradients = self.update_objective.gradients(model, needed)
-            rows = needed.searchsorted(batch.subsets)
+            if len(rows) > 1:  # compute a subset only once, even if several tasks contain it
+                subsets = np.bincount(subsets).nonzero()[0]  # faster than np.unique
+                rows = subsets.searchsorted(batch.subsets)
+            gradients = self.update_objective.gradients(model, subsets)
         else:
-            rows = np.arange(batch.subsets.size).reshape(batch.subsets.shape)
             sampled = cast("FiniteSumObjective", self.update_objective)
-            gradients = sampled.sampled_gradients(model, batch.subsets.ravel(), batch.samples)
+            gradients = sampled.sampled_gradients(model, subsets, batch.samples)
         return self.coding.encode(gradients, rows, batch.tasks, self.device_count)
 
 
@@ -197,29 +194,18 @@ class ModelChanges(PseudoGradients):
 
 
 class ScriptResult(NamedTuple):
-    """A script's answer to a round.
+    """A script's answer to a round."""
 
-    Args:
-        metrics: The numbers that it reported about the model that it received.
-        samples: The size of its training set; 0 if updates are not weighted.
-        change: The model that it received minus the trained one, shape (Q,); None for no update.
-        buffers: Its buffers after training, shape (B,).
-    """
-
-    metrics: Mapping[str, float]
-    samples: int = 0
-    change: Vector | None = None
-    buffers: Vector | None = None
+    metrics: Mapping[str, float]  # of the model that it received
+    samples: int = 0  # the size of its training set; 0 if updates are not weighted
+    change: Vector | None = None  # the received minus the trained model; None for no update
+    buffers: Vector | None = None  # after training, shape (B,)
 
 
 class Script(Protocol):
-    """A training script that runs concurrently with the caller.
+    """A training script that runs concurrently with the caller."""
 
-    Attributes:
-        initial: The weights with which it has joined, shape (Q,); None after its first round.
-    """
-
-    initial: Vector | None
+    initial: Vector | None  # the weights with which it has joined; None after its first round
 
     def start(self, round: int, plan_id: int, model: Vector, buffers: Vector) -> None:
         """Let the script train from this model, unless it has just done so for the same plan."""
@@ -245,13 +231,10 @@ class Scripts(dict[int, Script]):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class ScriptUpdate(LocalUpdate):
-    """Returns x_t − y, where y is the model that a device's script has trained.
-
-    `scripts` is empty until the program that starts the scripts adds them.
-    """
+    """Returns x_t − y, where y is the model that a device's script has trained."""
 
     estimator: Estimator
-    scripts: Scripts
+    scripts: Scripts  # empty until the program that starts the scripts adds them
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         scripts = [self.scripts[device] for device in batch.subsets[:, 0].tolist()]

@@ -51,7 +51,6 @@ class StateLayout(NamedTuple):
 
     @property
     def on_devices(self) -> bool:
-        """True if devices keep any state."""
         return self.has_optimizer or self.estimator.state_size.device > 0
 
     @property
@@ -134,20 +133,14 @@ class DeviceMethod:
 
 @dataclass(frozen=True, eq=False)
 class Method(DeviceMethod):
-    """All stages of a round.
-
-    Args:
-        seed: The seed of the server's random streams.
-        trailer_bytes: The number of bytes that hooks append to each reply.
-        robust_buffers: If true, buffers get the median of the replies instead of their mean.
-    """
+    """All stages of a round."""
 
     downlink: DownlinkStage
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
-    seed: int
-    trailer_bytes: int = 0
-    robust_buffers: bool = True
+    seed: int  # of the server's random streams
+    trailer_bytes: int = 0  # the number of bytes that hooks append to each reply
+    robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
     @property
     def extra_bytes(self) -> int:
@@ -161,10 +154,7 @@ class Method(DeviceMethod):
         return max(sizes) + self.extra_bytes
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
-        """Draw the key of a mask that all devices share, and the keys of per-device masks.
-
-        Both are empty unless the compressor lets the server choose the coordinates.
-        """
+        """Draw the key of a shared mask, and those of per-device masks; each is empty if unused."""
         scope, first = mask_scope(self.compressor), chain_stages(self.compressor)[0]
         if scope == "device":
             return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
@@ -174,10 +164,7 @@ class Method(DeviceMethod):
         return first.mask_key(self.seed, round) if isinstance(first, RoundRobin) else key, ()
 
     def draw_full_round(self, rng: Generator, has_replies: bool) -> bool:
-        """Decide whether devices use all their samples instead of a minibatch in a round.
-
-        Variance-reduced estimators start with a full round, and repeat one at random.
-        """
+        """Decide whether devices use all their samples, as variance reduction requires at times."""
         chance = self.estimator.full_round_probability
         return chance > 0 and (not has_replies or bool(rng.random() < chance))
 
@@ -217,6 +204,5 @@ def uncompressed(compressor: Compressor) -> Identity:
 
 
 def split_keys(data: bytes) -> tuple[bytes, ...]:
-    """Split concatenated mask keys."""
     starts = range(0, len(data), MASK_KEY_BYTES)
     return tuple(data[start : start + MASK_KEY_BYTES] for start in starts)

@@ -14,17 +14,12 @@ from comlad.steps import Adam, Sgd, Step, StepState, blocks
 
 
 class Stepped(NamedTuple):
-    """x_{t+1} and the optimizer's new state.
-
-    Args:
-        norm: ‖x_{t+1} − x_t‖₂; infinite if its square overflows.
-        changed: The ascending coordinates in which the models differ; None after a dense step.
-    """
+    """x_{t+1} and the optimizer's new state."""
 
     model: Vector
     state: StepState
-    norm: float
-    changed: NDArray[Any] | None
+    norm: float  # ‖x_{t+1} − x_t‖₂; infinite if its square overflows
+    changed: NDArray[Any] | None  # the ascending coordinates that differ; None after a dense step
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +66,6 @@ class ServerOptimizer:
 
 
 def is_finite(array: Vector) -> bool:
-    """Return True if every value is finite."""
     # A finite sum of squares settles it quickly, but the sum may overflow.
     return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
 

@@ -52,21 +52,16 @@ class Sampling(Validated):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TaskBatch:
-    """The tasks of M devices that are computed together; see `Assignment` for the other fields.
-
-    Args:
-        keys: The random key of each device.
-        subsets: The d subsets of each task, shape (M, d).
-        samples: One minibatch per entry of `subsets`, in row-major order; None for all samples.
-    """
+    """The tasks of M devices that are computed together; see `Assignment` for the other fields."""
 
     round: int
     plan_id: int
     model: Vector
     full_round: bool
-    keys: Sequence[bytes]
+    keys: Sequence[bytes]  # the random key of each device
     tasks: NDArray[np.intp]
-    subsets: NDArray[np.intp]
+    subsets: NDArray[np.intp]  # the d subsets of each task, shape (M, d)
+    # One minibatch per entry of `subsets`, in row-major order; None for all samples.
     samples: Samples | None = None
     steps: Sequence[Steps] | None = None
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
@@ -85,17 +80,11 @@ class TaskBatch:
 
 
 class Minibatches(NamedTuple):
-    """Draws the minibatches of a round.
+    """Draws the minibatches of a round."""
 
-    Args:
-        size: b; None for all samples.
-        steps: K, if a device needs one minibatch per local step.
-        by_subset: If true, all devices draw the same minibatch from a subset. A gradient code can
-            be decoded only if their gradients of that subset are equal.
-    """
-
-    size: int | None = None
-    steps: int | None = None
+    size: int | None = None  # b; None for all samples
+    steps: int | None = None  # K, if a device needs one minibatch per local step
+    # All devices draw the same minibatch from a subset, so that a gradient code can be decoded.
     by_subset: bool = False
 
     def add_to(self, batch: TaskBatch, objective: Objective) -> TaskBatch:

@@ -34,17 +34,15 @@ _TYPES: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
     dataset_pb2.ELEMENT_TYPE_UINT8: np.dtype("u1"),
 }
 _CODES = {dtype: code for code, dtype in _TYPES.items()}
-# Upper bounds on the bytes around a state vector (name, type and shape), and around a StateChunk.
-_FRAMING, _CHUNK_FRAMING = 256, 64
+_FRAMING = 256  # an upper bound on the bytes for the name, type and shape of a state vector
+_CHUNK_FRAMING = 64  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
 # encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
 _PER_SUBSET, _RUN_CODED = ("sizes", "scales"), range(2**8, 2**24)
 
 
 class DatasetDigest(NamedTuple):
-    """The size in bytes and the SHA-256 of a serialized dataset."""
-
-    size: int
+    size: int  # of the serialized dataset, in bytes
     sha256: bytes
 
 
@@ -55,7 +53,6 @@ class EncodedDataset:
     pieces: list[Buffer]
 
     def digest(self) -> DatasetDigest:
-        """Compute the digest that Welcome announces."""
         sha256 = hashlib.sha256()
         for piece in self.pieces:
             sha256.update(piece)

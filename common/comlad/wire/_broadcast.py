@@ -54,10 +54,12 @@ class Broadcast:
     def __init__(
         self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
     ) -> None:
-        self._plan, self.plan_id, sent = plan, plan.plan_id, plan.sent
-        self.model_id, self.has_updates = sent.id if sent else plan.plan_id, sent is not None
-        # The models that updates can start from.
-        self._bases: list[int | None] = [*(u.base for u in sent.updates), sent.id] if sent else []
+        self._plan, self.plan_id = plan, plan.plan_id
+        self.model_id, self.has_updates = plan.plan_id, plan.sent is not None
+        self._bases: list[int | None] = []  # the models that updates can start from
+        if (sent := plan.sent) is not None:
+            self.model_id = sent.id
+            self._bases = [*(update.base for update in sent.updates), sent.id]
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
         if previous is not None:
@@ -134,9 +136,11 @@ class Broadcast:
         self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
     ) -> None:
         """Count the bytes that `messages` would send; `models` has each stream's model id."""
-        by_model = defaultdict(list)
-        for stream in streams:
-            by_model[models.get(stream)].append(stream)
+        by_model: dict[int | None, list[_Stream]] = {None: list(streams)}
+        if self._changes or self.has_updates:  # otherwise all streams get the whole model
+            by_model = defaultdict(list)
+            for stream in streams:
+                by_model[models.get(stream)].append(stream)
         for model, group in by_model.items():
             for alike in alike_streams(group, self._own_sizes):
                 for pieces, payload, parts, _ in self._encode(self._shared_for(model), alike[0]):

@@ -50,10 +50,8 @@ def view_chunk(message: Buffer, field: int) -> ChunkView | None:
 class Assembly:
     """An incomplete message for a plan, of which `size` bytes have arrived.
 
-    Args:
-        max_bytes: The address space to reserve. It follows from the experiment, never from a size
-            that the peer claims.
-        aligned: The offset of the 8-byte numbers in the message, which are aligned in memory.
+    `max_bytes` are reserved, so they must follow from the experiment and never from a peer's claim.
+    `aligned` is the offset of the message's 8-byte numbers, which are aligned in memory.
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:

@@ -32,14 +32,11 @@ _DEVICE_BYTES = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
 
 
 class ReadyClaims(NamedTuple):
-    """The unverified contents of a Ready message; see training.proto.
-
-    An entry of `scales` is None for a device that shares no statistics.
-    """
+    """The unverified contents of a Ready message; see training.proto."""
 
     samples: tuple[int, ...] = ()
     held_out: tuple[int, ...] = ()
-    scales: tuple[Scales | None, ...] = ()
+    scales: tuple[Scales | None, ...] = ()  # None for a device that shares no statistics
     arithmetic: Arithmetic = Arithmetic()
     audited: bool = False
     model_id: int | None = None
@@ -70,12 +67,7 @@ def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
 def parse_join(
     request: pb.TrainRequest, device_count: int, identity: PeerIdentity | None = None
 ) -> tuple[int, ...]:
-    """Return the device ids in a stream's first message; `identity` is from its certificate.
-
-    Raises:
-        MessageError: The message is not a Join of this protocol version, or a device does not
-            exist or is not covered by the certificate.
-    """
+    """The device ids in a stream's Join, checked against its certificate; raises MessageError."""
     if request.WhichOneof("event") != "join":
         message = "the first message of a stream must be Join"
         raise MessageError(message, Status.NOT_FOUND, key="event", code="unexpected")
@@ -167,10 +159,17 @@ def encode_join(
 
 
 def encode_ready(claims: ReadyClaims) -> bytes:
-    fields = claims._asdict()
-    fields["scales"] = [np.array(each or (), "<f8").tobytes() for each in claims.scales]
-    own = fields.pop("arithmetic")
-    ready = pb.Ready(**fields, arithmetic_sha256=own.fingerprint, build=own.build)
+    ready = pb.Ready(
+        samples=claims.samples,
+        held_out=claims.held_out,
+        scales=[np.array(each or (), "<f8").tobytes() for each in claims.scales],
+        arithmetic_sha256=claims.arithmetic.fingerprint,
+        build=claims.arithmetic.build,
+        audited=claims.audited,
+        model_id=claims.model_id,
+        adds_noise=claims.adds_noise,
+        resume=claims.resume,
+    )
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
         raise ConfigError(
             f"the standardization statistics take {ready.ByteSize():,} bytes, but the limit is "

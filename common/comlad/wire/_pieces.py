@@ -54,10 +54,7 @@ def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tup
 
 
 def chunk_size(size: int, receivers: int = 1) -> int:
-    """The chunk size in bytes for a message of `size` bytes: a power of two from 64 KiB to 1 MiB.
-
-    It exceeds 64 KiB only from 8 MiB on, and only if one chunk per receiver totals at most 4 MiB.
-    """
+    """A power of two from 64 KiB to 1 MiB; above 64 KiB only for messages of 8 MiB or more."""
     wanted = min(size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES)
     return 1 << max(wanted, SMALL_CHUNK_BYTES).bit_length() - 1
 
@@ -88,9 +85,8 @@ def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
 def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, list[memoryview]]:
     """Split a serialized message into its other fields, and views of the fields with this number.
 
-    Raises:
-        ValueError: The message is malformed, has more than `most` fields, or has a field that this
-            protocol does not use. The caller then falls back to protobuf's parser.
+    Raises ValueError if the message is malformed, has more than `most` fields, or has a field that
+    this protocol does not use. The caller then falls back to protobuf's parser.
     """
     others, found, end = list[memoryview](), list[memoryview](), 0
     while (start := end) < len(message) and len(others) + len(found) < most:
@@ -143,7 +139,8 @@ def parse(kind: type[M], data: Buffer) -> M:
 
 def starts_with_event(request: Buffer, event: str) -> bool:
     """Return True if a serialized TrainRequest starts with this event, such as "report"."""
-    return request[:1] == field_head(pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number, 0)[:1]
+    number = pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number
+    return request[:1] == field_head(number, 0)[:1]
 
 
 def require_size(field: str, found: int, *allowed: int, unit: str = "bytes") -> None:
@@ -167,7 +164,6 @@ def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryvi
 
 
 def varint(number: int) -> bytes:
-    """Encode a non-negative integer as a protobuf varint."""
     encoded = bytearray()
     while number >= 0x80:
         encoded.append(number & 0x7F | 0x80)

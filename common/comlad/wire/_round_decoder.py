@@ -44,10 +44,8 @@ _HEAD_BYTES = 12
 class RoundDecoder:
     """Decodes the messages after Welcome, on one stream and on those that resume it.
 
-    Args:
-        dtype: The dtype of the problem's gradients, to which models are converted.
-        copy: The device's copy of the model, in a run with [downlink] bits.
-        buffers: The `initial_buffers` of the method.
+    Models are converted to `dtype`, the type of the gradients. `copy` is needed in a run with
+    [downlink] bits, and `buffers` are the `initial_buffers` of the method.
     """
 
     def __init__(

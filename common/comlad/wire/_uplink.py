@@ -193,8 +193,7 @@ def _with_parts(reply: pb.Reply, values: Sequence[Buffer]) -> _Parsed:
 
 
 def _max_rejections(stream: _Stream) -> int:
-    """The maximum number of rejections per stream and round."""
-    return 4 * len(stream) + 4
+    return 4 * len(stream) + 4  # per round
 
 
 def reply_messages(

@@ -159,10 +159,7 @@ def encode_welcome(
     *,
     shared: pb.Welcome | None = None,
 ) -> bytes:
-    """The serialized Welcome for the process of these devices.
-
-    A caller with many processes passes `shared_welcome(prepared)`, which is slow to compute.
-    """
+    """The Welcome for these devices. Pass the slow `shared_welcome(prepared)` to reuse it."""
     welcome = pb.Welcome(
         dataset_bytes=dataset.size,
         dataset_sha256=dataset.sha256,

@@ -26,6 +26,7 @@ from comlad.compression import (
     mask_for,
     read_all,
 )
+from comlad.config import replaces_only
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, restart
 
@@ -122,7 +123,9 @@ def test_data_independent_sparsifiers_index_a_vector_once(compressor: Compressor
 
     payloads = compress_all(compressor, lazy, shared_draws(3))
 
-    assert hasattr(chain_stages(compressor)[0], "draw_indices")
+    sparsifier = type(chain_stages(compressor)[0])
+    assert hasattr(sparsifier, "draw_indices")
+    assert not replaces_only(sparsifier, "compress", "draw_indices")
     assert [vector.accesses for vector in lazy] == [1, 1, 1]
     assert contents(payloads) == contents(compress_all(compressor, vectors, shared_draws(3)))
 
