@@ -79,10 +79,13 @@ class RawReplies:
             reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
             raise MessageError(reason, key="indices", code="wrong-size")
         before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
-        known = [*self.committed.get(device, ())] if self.has_state(device) else [EMPTY_DIGEST]
-        if device in self.cohort.recovered and self.has_state(device):
-            known.append(state_digest(self.recovered_state(device)))
-        if before not in known:  # no proof of an attack: a restart of both ends can cause it
+        if not self.has_state(device):
+            is_known = before == EMPTY_DIGEST
+        elif device in self.cohort.recovered and before not in self.committed.get(device, ()):
+            is_known = before == state_digest(self.recovered_state(device))
+        else:
+            is_known = before in self.committed.get(device, ())
+        if not is_known:  # no proof of an attack: a restart of both ends can cause it
             reason = "the reply does not start from the state that the device committed to"
             raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
         self._sent[device] = SentReply(values, indices, before, after)

@@ -9,8 +9,8 @@ from typing import Any, Literal, cast
 import numpy as np
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
-from comlad.compression import Draws, Payload, chain_stages, matches_its_bytes
-from comlad.config import has_shortcut, replaces_only
+from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
+from comlad.config import has_shortcut
 from comlad.engine._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
 from comlad.engine._devices import Secrets, draw_participants
 from comlad.engine._plan import Assignment, draw_tasks
@@ -67,12 +67,16 @@ def device_group(
         group = replace(group, method=method, attacker=attacker)
         if attacker.factor is None:
             return group
-    sparsifier = type(chain_stages(method.compressor)[0])
-    is_overridden = replaces_only(sparsifier, "compress", "draw_indices")
-    is_data_independent = hasattr(sparsifier, "draw_indices") and not is_overridden
-    if sends_gradients(method.estimator) and is_data_independent:
+    if sends_gradients(method.estimator) and _is_data_independent(method):
         return replace(group, method=replace(method, local=method.local.lazy()))
     return group
+
+
+def _is_data_independent(method: DeviceMethod) -> bool:
+    """Return True if the compressor reads only the coordinates that it draws."""
+    first = type(chain_stages(method.compressor)[0])
+    is_inherited = hasattr(first, "draw_indices") and first.compress is RoundRobin.compress
+    return is_inherited or has_shortcut(first, "compress", "draw_indices")
 
 
 def is_omniscient(group: DeviceGroup) -> bool:
@@ -148,9 +152,10 @@ class _Attacker:
         objective, own = self.secrets.load_objective(), sizes.nonzero()[0]
         model = np.ones(local.objective.dimension, local.objective.dtype)
         # Approximately: a different processor may round the scaled features differently.
-        are_close = partial(np.allclose, rtol=1e-3, equal_nan=True)
-        gradients = (each.gradients(model, own) for each in (objective, local.objective))
-        if objective.dimension != len(model) or not are_close(*gradients):
+        expected = local.objective.gradients(model, own)
+        if objective.dimension != len(model) or not np.allclose(
+            objective.gradients(model, own), expected, rtol=1e-3, equal_nan=True
+        ):
             message = "[problem] has different data here than on the server; use the same data"
             raise ConfigError(message, key="problem", code="mismatch")
         return replace(self.method, local=replace(local, objective=objective))
@@ -181,7 +186,8 @@ class _AttackedRound(Interceptor):
         self._batch = batch
         if not (self.attacker.poisons_data and self._active):
             return local(batch, states)
-        byzantine, objectives = sorted(self._byzantine), [local.objective] * len(states)
+        byzantine = sorted(self._byzantine)
+        objectives = [local.objective] * len(states)
         for slot, device in enumerate(self.group.devices):
             if device in self._active:
                 rank = byzantine.index(device)
@@ -337,11 +343,11 @@ class _AttackedRound(Interceptor):
         plan = replace(plan, tasks=tasks[devices], permutation=permutation, steps=None, **unknown)
         group = DeviceGroup(method, tuple(devices), tuple(secrets.keys[i] for i in devices))
         before = [self.states.get(device, NO_STATE).as_simulated for device in devices]
-        is_update, listener = self.attacker.target == "update", _Listener()
-        result = run_devices(group, plan, before, listener if is_update else Interceptor())
+        listener = _Listener() if self.attacker.target == "update" else None
+        result = run_devices(group, plan, before, listener or Interceptor())
         states = map(result.state_after, range(len(devices)), result.payloads)
         self.simulated = dict(zip(devices, states, strict=True))
-        return listener.heard if is_update else result.payloads
+        return listener.heard if listener else result.payloads
 
 
 class _Listener(Interceptor):

@@ -22,19 +22,19 @@ class Cohort:
         self.devices: Sequence[int] = range(count)  # all that may reply, ascending
         if participants is not None:
             self.devices = tuple(sorted([*participants, *self.late]))
-        self.sent = set[int]()  # were sent this round
-        self.owing = set(self.late)  # are busy
-        self.arrived = set[int]()  # their reply has arrived, even if it was empty
+        self.sent = set[int]()  # the devices that were sent this round
+        self.owing = set(self.late)  # the busy devices
+        self.arrived = set[int]()  # the devices whose reply has arrived, even an empty one
         self.too_late: dict[int, int] = {}  # the round of each reply that had expired on arrival
         self.missing, self.accepted = set(self.devices), set[int]()
         self.rejected: dict[int, str] = {}  # with the reason
         self.not_finite = 0  # the number of replies that were rejected for NaN or infinity
-        self.distrusted = frozenset[int]()  # their latest reply was rejected in an earlier round
+        self.distrusted = frozenset[int]()  # the latest reply, in an earlier round, was rejected
         self.cached: dict[int, int] = {}  # the round of each cached update that still counts
         self.excluded = set[int]()  # the participants among them are also `rejected`
         self.ignored = set[int]()  # excluded participants whose reply may still arrive
-        self.declined = set[int]()  # have announced that they will send no update
-        self.recovered = set[int]()  # fetched a lost state from the server
+        self.declined = set[int]()  # the devices that have announced that they send no update
+        self.recovered = set[int]()  # the devices that fetched a lost state from the server
         self.steps: dict[int, int] = {}  # the claimed number of local steps, if it is below K
         self.samples: Mapping[int, int] = {}  # the claimed number of training samples
         self.held_out: Mapping[int, int] = {}  # the claimed number of test samples
@@ -42,6 +42,8 @@ class Cohort:
     @property
     def counted(self) -> set[int]:
         """The devices whose update the aggregator receives if the round closes now."""
+        if not self.cached:  # avoids a copy for every reply of a synchronous round
+            return self.accepted
         return self.accepted | (self.cached.keys() - self.rejected.keys() - self.excluded)
 
     @property

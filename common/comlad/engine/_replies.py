@@ -118,15 +118,8 @@ class Replies:
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
         devices, values, indices = zip(*replies.values(), strict=True)
-        compressor, width = self.compressors[devices[0]], self.method.width
-        masks: list[Any] = [None] * len(devices)
         try:
-            if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
-                masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
-            payloads = read_all(compressor, list(zip(values, indices, strict=True)), width, masks)
-            decoded = [payload.values for payload in payloads]  # a single one may be very long
-            joined = decoded[0] if len(decoded) == 1 else np.concatenate(decoded)
-            _require_finite(joined, self.method.dtype)
+            payloads = self._read(devices, list(zip(values, indices, strict=True)))
         except Exception as error:
             if len(replies) == 1:
                 return dict.fromkeys(replies, error)
@@ -137,6 +130,16 @@ class Replies:
         if self.method.state.is_identified_by_reply:
             self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
         return {}
+
+    def _read(self, devices: Sequence[int], sent: list[tuple[Buffer, bytes]]) -> Sequence[Payload]:
+        compressor, width = self.compressors[devices[0]], self.method.width
+        masks: list[Any] = [None] * len(devices)
+        if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
+            masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
+        payloads = read_all(compressor, sent, width, masks)
+        values = [payload.values for payload in payloads]  # a single one may be too long to copy
+        _require_finite(np.concatenate(values) if len(values) > 1 else values[0], self.method.dtype)
+        return payloads
 
 
 def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:

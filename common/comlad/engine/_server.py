@@ -124,18 +124,20 @@ def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
     method, cohort = replies.method, replies.cohort
     devices = sorted(cohort.accepted)
     payloads = replies.collector.take(devices)
-    is_estimated = not aggregates_messages(method.estimator)
-    rows = [np.empty(method.width, method.dtype) for _ in devices if is_estimated]
-    for row, payload in zip(rows, payloads, strict=False):
-        payload.write_to(row)
-    state = reconstruct(state, replies, devices, rows)
     updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
-    for i, device in enumerate(devices):
-        values, indices = payloads[i].values, payloads[i].indices
-        if is_estimated:
-            values, indices = _shared(rows[i], state.estimator_states.get(device, {})), None
-        buffers = replies.buffers.get(device)
-        updates[device] = CachedUpdate(cohort.round_of(device), values, indices, buffers)
+    for device, payload in zip(devices, payloads, strict=True):
+        round, buffers = cohort.round_of(device), replies.buffers.get(device)
+        updates[device] = CachedUpdate(round, payload.values, payload.indices, buffers)
+    if aggregates_messages(method.estimator):
+        state = reconstruct(state, replies, devices, ())
+    else:
+        rows = [np.empty(method.width, method.dtype) for _ in devices]
+        for row, payload in zip(rows, payloads, strict=True):
+            payload.write_to(row)
+        state = reconstruct(state, replies, devices, rows)
+        for device, row in zip(devices, rows, strict=True):
+            values = _shared(row, state.estimator_states.get(device, {}))
+            updates[device] = updates[device]._replace(values=values, indices=None)
     return replace(state, cache=UpdateCache(updates, frozenset(cohort.faulty - cohort.excluded)))
 
 

@@ -63,6 +63,7 @@ class Simulation:
         if (fleet := job.fleet) is not None:
             honest, byzantine = fleet.network.split(honest), fleet.network.split(byzantine)
         self._processes = processes = [*honest, *byzantine]
+        self._process_of = {device: process for process in processes for device in process}
         if participation is not None:
             arrivals = Replay(participation)
         elif arrivals is None and fleet is not None:
@@ -149,9 +150,9 @@ class Simulation:
             states = {}
             for request in audit.wanted():
                 assert committed is not None
-                device = request.device
-                stream = next(each for each in self._processes if device in each)
-                states[device], asked = committed.find(*request), encode_state_request(request)
+                device, stream = request.device, self._process_of[request.device]
+                states[device] = committed.find(*request)
+                asked = encode_state_request(request)
                 count_state_message(byte_count, Direction.DOWN, stream, device, asked)
                 for chunk in state_chunks(request, states[device]):
                     count_state_message(byte_count, Direction.UP, stream, device, chunk)

@@ -1,5 +1,6 @@
 """Round-robin sparsification."""
 
+from dataclasses import replace
 from math import ceil
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 from samples import small
 
 from comlad.compression import RoundRobin
+from comlad.engine import device_group
 from comlad.rng import keyed_numbers
 from comlad.session import simulate
 
@@ -54,3 +56,19 @@ def test_lazy_gradients_do_not_change_the_result_of_a_chain(
     is_lazy = prepared.device_group().method.local is not prepared.method.local
     assert is_lazy == (kind != "top-k")
     assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)
+
+
+def test_a_custom_compress_method_gets_whole_gradients_even_through_a_subclass(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad.method._local_update._LARGE", 1)
+    custom = type("Custom", (RoundRobin,), {"compress": lambda *_: None})
+    subclass = type("Subclass", (custom,), {"draw_indices": lambda *_: None})
+    method = small(problem={"kind": "quadratic", "dimension": 100}, coding={"load": 1}).method
+
+    methods = [replace(method, compressor=kind(9)) for kind in (RoundRobin, custom, subclass)]
+
+    is_lazy = [
+        device_group(each, {0: bytes(16)}).method.local is not each.local for each in methods
+    ]
+    assert is_lazy == [True, False, False]
