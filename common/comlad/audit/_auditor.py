@@ -102,18 +102,7 @@ def _request(case: Case) -> StateRequest:
 
 
 class Auditor(RoundHook):
-    """Audits the rounds of a run; raises ConfigError if its replies cannot be recomputed.
-
-    Attributes:
-        planned_rounds: T. A late failed audit extends `rounds` beyond it.
-        generator: Returns the generator for a round's draw. The default derives from the seed.
-        forced: Replaces the draw when a recorded run is replayed.
-        restored_scale: The S to which a rollback returns once the audit of its round is concluded.
-            Otherwise a discarded model with huge gradients would widen the tolerance for good.
-        heterogeneous: The devices that may round differently. A server adds to this set.
-        committed: By device id, the digest of its private state after its last accepted reply,
-            followed by the digest of the replacement if it has lost that state since.
-    """
+    """Audits the rounds of a run; raises ConfigError if its replies cannot be recomputed."""
 
     name = "audit"
     replies: RawReplies  # of the open round
@@ -130,20 +119,26 @@ class Auditor(RoundHook):
         saved: HookState | None = None,
     ) -> None:
         self.settings, self.method, self.rounds = settings, method, rounds
-        self.roster, self.planned_rounds, self.discarded = roster, rounds, start.discarded
-        self.heterogeneous = {*(settings.heterogeneous or ())}
+        self.planned_rounds = rounds  # T; a late failed audit extends `rounds` beyond it
+        self.roster, self.discarded = roster, start.discarded
+        self.heterogeneous = {*(settings.heterogeneous or ())}  # a server adds to this set
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
         key = run_generator(method.seed, Stream.AUDIT).bytes(16)
         seeded = device_generator(key, Purpose.SAMPLING, 0)
+        # Returns the generator for a round's draw. A server replaces it with a secret one.
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
-        self.forced: Collection[int] | None = None
+        self.forced: Collection[int] | None = None  # replaces the draw when a run is replayed
         values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
         self.scale: float = values["scale"]  # as in `Verdict`
+        # The S to which a rollback returns once the audit of its round is concluded. Otherwise a
+        # discarded model with huge gradients would widen the tolerance for good.
         self.restored_scale: float | None = None
         self.heterogeneous.update(values.get("heterogeneous", ()))
         # By id of a device with a finding, the rounds of its last `forgive` passed audits.
         self._passed = {int(i): list[int](each) for i, each in values.get("passed", {}).items()}
+        # By device id, the digest of its private state after its last accepted reply, followed by
+        # the digest of the replacement if it has lost that state since.
         self.committed: Mapping[int, tuple[bytes, ...]] = {
             int(device): tuple(map(bytes.fromhex, digests))
             for device, digests in values.get("committed", {}).items()

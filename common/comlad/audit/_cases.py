@@ -18,8 +18,6 @@ _STATES = ("known", "before", "after")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Case:
-    """A reply to audit."""
-
     device: int
     assignment: Assignment
     sent: SentReply
@@ -33,7 +31,6 @@ class Case:
         return all(state is None or state_digest(state) == digest for state, digest in pairs)
 
     def split(self, coding: Coding) -> tuple[dict[str, Any], dict[str, NDArray[Any]]]:
-        """The JSON values and the arrays of this case."""
         plan = self.assignment
         arrays = {"model": plan.model, **self.sent.to_arrays("sent")}
         states = {name: state for name in _STATES if (state := getattr(self, name)) is not None}

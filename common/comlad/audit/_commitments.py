@@ -52,16 +52,13 @@ class SentReply(NamedTuple):
 
 @dataclass(eq=False)
 class RawReplies:
-    """The bytes of a round's replies, including the rejected ones.
-
-    `committed` is `Auditor.committed`, or None if replies carry no commitments.
-    """
+    """The bytes of a round's replies, including the rejected ones."""
 
     estimator: Estimator
     plan: RoundPlan
     cohort: Cohort
     states: Mapping[int, StateVectors]  # the server's estimator states before the round
-    committed: Mapping[int, Sequence[bytes]] | None
+    committed: Mapping[int, Sequence[bytes]] | None  # as in `Auditor`; None without commitments
     _sent: dict[int, SentReply] = field(default_factory=dict)
 
     @property
@@ -106,7 +103,7 @@ class RawReplies:
 
 
 class CommittedStates:
-    """The device's half of audits: commits to private states, and keeps them for the auditor."""
+    """The device's half of audits: appends commitments to payloads, and keeps the states."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
@@ -115,7 +112,6 @@ class CommittedStates:
     def __call__(
         self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
     ) -> Payloads:
-        """Append the commitments to the payloads."""
         committed = list(payloads)
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
             if payload is not None:

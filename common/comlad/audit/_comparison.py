@@ -106,10 +106,8 @@ def could_give(
 ) -> bool:
     """Return True if a payload can be the compression of a vector close to `vector`.
 
-    Args:
-        vector: The honest vector as the server computed it, shape (Q,).
-        tolerance: The largest allowed difference in a coordinate; a number, or shape (Q,).
-        sent: The decoded reply, with finite values.
+    `vector` is the honest one as the server computed it, shape (Q,). `tolerance` is the largest
+    allowed difference, overall or in each coordinate. `sent` must have finite values.
     """
     if not _is_built_in(compressor):
         return _search(compressor, vector, float(np.max(tolerance)), sent, draws)

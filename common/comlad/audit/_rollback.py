@@ -155,9 +155,8 @@ class Rollback(RoundHook):
     ) -> Iterator[tuple[int, int, bool]]:
         """Run devices honestly, and yield each reply's position, round, and whether it differs.
 
-        Args:
-            states: By device id, the states at position `start` of the history; updated in place.
-            allows_recovery: If true, a device that fetched a state from the server may use it.
+        `states` has each device's states at position `start` of the history, and is updated in
+        place. With `allows_recovery`, a device that fetched a state from the server may use it.
         """
         method, positions = self._method, dict[int, int]()  # by round
         for position in range(start, len(self.history)):

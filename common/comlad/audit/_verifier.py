@@ -38,8 +38,6 @@ _WRONG_STATE = "it committed to an estimator state that does not follow from its
 
 
 class Verdict(NamedTuple):
-    """The result of an audit."""
-
     scale: float  # S, the largest coordinate of all gradients that the server has computed
     reason: str = ""  # the fault in the reply; empty if it passed
     tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
@@ -56,7 +54,6 @@ class _Computed(NamedTuple):
     largest: float  # the largest gradient coordinate
 
     def state_after(self, payload: Payload) -> StateVectors:
-        """The private state after sending a payload."""
         return private_state(self.run.method.estimator, self.run.state_after(0, payload))
 
 
@@ -144,7 +141,7 @@ class Verifier:
         if _has_bytes(honest, case.sent):
             return _WRONG_STATE
         try:
-            return _describe(dense(self.read(case), expected), expected)
+            return _describe_difference(dense(self.read(case), expected), expected)
         except MessageError as error:
             return f"its reply is invalid: {error}"
 
@@ -172,7 +169,7 @@ class Verifier:
         while True:
             allowed = tolerance + of_state
             if not could_give(compressor, own.residual, allowed, payload, draws):
-                reason = _describe(dense(payload, expected), expected)
+                reason = _describe_difference(dense(payload, expected), expected)
             elif case.after is None:
                 needs_after = bool(case.sent.after) and state_digest(after) != case.sent.after
                 return Verdict(scale, tolerance=tolerance, needs_after=needs_after)
@@ -246,8 +243,7 @@ def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]
     return (bits + steps).view(model.dtype), (bits - steps).view(model.dtype)
 
 
-def _describe(sent: Vector, honest: Vector) -> str:
-    """Describe the difference between two decoded replies."""
+def _describe_difference(sent: Vector, honest: Vector) -> str:
     if not sent.any():
         return "its reply is all zeros, but the honest one is not"
     if not honest.any():

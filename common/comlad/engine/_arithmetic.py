@@ -27,8 +27,7 @@ from comlad.steps import Optimizer
 
 logger = logging.getLogger(__name__)
 
-# The number of synthetic samples that replace private data.
-_SAMPLES = 16
+_SYNTHETIC_SAMPLES = 16
 # An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
 _STEPPED = 1023
 # To save memory, a longer model repeats its values, and only a part of its gradient is computed.
@@ -58,10 +57,7 @@ class ArithmeticProbe:
         return int(possible_subsets(self.local.coding, devices, self.local.device_count)[0])
 
     def fingerprint(self, subset: int) -> bytes:
-        """The SHA-256 of the gradient of a subset; empty if the problem cannot compute it.
-
-        Synthetic samples replace the devices' private data, so that nothing leaks.
-        """
+        """The SHA-256 of the gradient of a subset; empty if the problem cannot compute it."""
         try:
             with np.errstate(all="ignore"):
                 gradient = self._gradient(subset)
@@ -74,7 +70,7 @@ class ArithmeticProbe:
 
     def _gradient(self, subset: int) -> NDArray[np.floating]:
         problem, objective, subsets = self.problem, self.local.objective, np.array([subset])
-        if is_on_devices(problem):
+        if is_on_devices(problem):  # synthetic samples replace private data, so that nothing leaks
             encoding = described_encoding(problem)
             samples = _synthetic(evaluation_data(problem, encoding, {}, 1).train)
             objective = self.problem.objective(evaluation_data(problem, encoding, samples, 1))
@@ -127,10 +123,10 @@ def _synthetic(example: Arrays) -> Arrays:
     """Fixed samples with the shape and the label of one example."""
     if example["features"].dtype == np.int64:  # any token has an embedding that looks random
         return {name: example[name] for name in ("features", "labels")}
-    shape = _SAMPLES, *example["features"].shape[1:]
+    shape = _SYNTHETIC_SAMPLES, *example["features"].shape[1:]
     return {
         "features": _fixed_numbers(math.prod(shape)).reshape(shape),
-        "labels": example["labels"].repeat(_SAMPLES, axis=0),
+        "labels": example["labels"].repeat(_SYNTHETIC_SAMPLES, axis=0),
     }
 
 

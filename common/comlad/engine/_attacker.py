@@ -21,8 +21,7 @@ from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
 
-# [attack] replaces. An omniscient attack sees uncompressed vectors with "update", and the
-# compressed messages with "message".
+# An omniscient attack sees uncompressed vectors with "update", and the messages with "message".
 AttackTarget = Literal["update", "message"]
 
 _NEEDS_EXPERIMENT = "pass the server's experiment file to comlad-byzantine with --experiment FILE"
@@ -55,9 +54,7 @@ def device_group(
     """Create the devices of a process, given their random keys by id and in slot order.
 
     All are honest without an `attack`. Without `secrets`, all are Byzantine in every round.
-
-    Raises:
-        ConfigError: An omniscient attacker cannot read the data of all devices.
+    Raises ConfigError if an omniscient attacker cannot read the data of all devices.
     """
     group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
     if attack is not None:
@@ -95,9 +92,8 @@ def with_cache_view(
 ) -> DeviceGroup:
     """Show a group's omniscient attack the cached updates instead of this round's honest updates.
 
-    Args:
-        states: The states of the `overheard` devices after their cached updates.
-        staleness: The staleness of each honest cached update, in ascending order of device id.
+    `states` are those of the `overheard` devices after their cached updates. `staleness` has an
+    entry for each honest cached update, in ascending order of device id.
     """
     known = [i for i in staleness if _OVERHEARD in states.get(i, NO_STATE).attack]
     vectors = [states[i].attack[_OVERHEARD] for i in known]
@@ -163,13 +159,11 @@ class _Attacker:
 
 @dataclass(eq=False)
 class _AttackedRound(Interceptor):
-    """Applies an attack to one round of a group; see `with_cache_view` for `cached`."""
-
     attacker: _Attacker
     group: DeviceGroup
     plan: Assignment
     states: DeviceStates
-    cached: HonestVectors | None = None
+    cached: HonestVectors | None = None  # see `with_cache_view`
 
     def __post_init__(self) -> None:
         attacker, group, plan, secrets = self.attacker, self.group, self.plan, self.attacker.secrets

@@ -71,7 +71,6 @@ class DeviceGroup:
         return replace(self, devices=tuple(devices), keys=tuple(keys))
 
     def tasks(self, assignment: Assignment) -> TaskBatch:
-        """The tasks and minibatches of the devices in a round."""
         local, plan = self.method.local, assignment
         shared = plan.round, plan.plan_id, plan.model, plan.full_round
         subsets = plan.task_subsets(local.coding)
@@ -112,7 +111,6 @@ class DeviceRound(NamedTuple):
     trained: Sequence[StateVectors]  # the new optimizer states
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
-        """The state of a device after it has sent a payload."""
         state = self.pending[slot]
         if payload is not None and learns_from_messages(self.method.estimator):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it

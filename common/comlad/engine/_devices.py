@@ -149,7 +149,6 @@ class Devices(Validated):
 
     @property
     def grace_factor(self) -> float | None:
-        """`grace` with its default."""
         return self.grace or (_DEFAULT_GRACE if self.max_staleness else None)
 
     @property
@@ -215,7 +214,6 @@ class Secrets:
 
 
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
-    """The ids of the Byzantine devices of a round."""
     if isinstance(devices.byzantine, tuple):
         return frozenset(devices.byzantine)
     rng = run_generator(seed, Stream.BYZANTINE, round if devices.redraw else 0)

@@ -34,8 +34,7 @@ class RoundHook:
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         """See a reply before it is decoded, and return its index bytes without the hook's trailer.
 
-        Raises:
-            MessageError: The reply must be rejected.
+        Raise MessageError to reject the reply.
         """
         return indices
 

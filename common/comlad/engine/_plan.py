@@ -22,13 +22,11 @@ _Ids = tuple[int, ...]
 class LastAccepted(NamedTuple):
     """Identifies a device's last accepted reply, and thus the state from which it must continue.
 
-    Args:
-        next_round: t + 1 if the reply was accepted in round t; 0 if none was accepted yet.
-        checksum: The `fingerprint` of the replicated state after that reply, or the CRC-32 of the
-            reply's values if `StateLayout.is_identified_by_reply`.
+    `checksum` is the `fingerprint` of the replicated state after that reply, or the CRC-32 of the
+    reply's values if `StateLayout.is_identified_by_reply`.
     """
 
-    next_round: int = 0
+    next_round: int = 0  # t + 1 if the reply was accepted in round t; 0 if none was accepted yet
     checksum: int = 0
 
 

@@ -99,9 +99,8 @@ def states_after_round(
 ) -> DeviceStates:
     """Choose between the states `before` and `after` the replies, as the server accepted them.
 
-    Args:
-        missing: Devices that did not receive the round. Their attack state is rolled back too.
-        late: The round to which a device replied if that is an earlier one, by device id.
+    The `missing` devices did not receive the round, so their attack state is rolled back too.
+    `late` is `Cohort.late`.
     """
     states = {}
     for device, new in after.items():

@@ -132,20 +132,17 @@ class Timeline:
 
 
 class _SharedChannel:
-    """One direction of the server's link, which all transfers share equally (processor sharing).
-
-    Attributes:
-        served: The bytes that a transfer would have received by `time` if it had begun at time 0.
-        flows: A heap with the value of `served` at which each transfer ends, its process, and the
-            time at which the process's own link has carried it.
-    """
+    """One direction of the server's link, which all transfers share equally (processor sharing)."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
+        # A heap with the value of `served` at which each transfer ends, its process, and the time
+        # at which the process's own link has carried it.
         self.flows: list[tuple[float, Process, float]] = []
         self.resume(0.0, 0.0)
 
     def resume(self, time: float, served: float) -> None:
+        """Continue at `time`, by which a transfer that began at 0 would have `served` bytes."""
         self.time, self.served, self.next_end = time, served, math.inf
         if self.flows:
             size = max(self.flows[0][0] - served, 0) * len(self.flows)

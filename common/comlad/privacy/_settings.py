@@ -68,7 +68,6 @@ class Privacy:
         return self.mode == "protected"
 
     def resolved(self, default: Mode) -> "Privacy":
-        """The table with this mode, unless it has one."""
         return replace(self, mode=self.mode or default)
 
     def sigma(self, rounds: int) -> float:
@@ -76,7 +75,6 @@ class Privacy:
         return math.sqrt(rounds) / mu_of(self.epsilon, self.delta)
 
     def simulated(self, rounds: int) -> SimulatedMechanism:
-        """The mechanism of a simulated run with this number of rounds."""
         return SimulatedMechanism(self.clip, self.sigma(rounds))
 
     def guarantee(self, rounds: int, sent: int = 0) -> dict[str, Any]:

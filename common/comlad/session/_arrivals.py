@@ -21,18 +21,13 @@ _UNRESTRICTED = Participation()
 
 @dataclass(eq=False)
 class Network:
-    """The simulated processes during one round. Times are simulated seconds since the start.
-
-    Args:
-        processes: All processes that have not been banned.
-        models: The `Broadcast.model_id` of the model that each process has; updated in place.
-    """
+    """The simulated processes during one round. Times are simulated seconds since the start."""
 
     opened: OpenRound
     roster: Roster
     devices: SimulatedDevices
-    processes: Sequence[Process]
-    models: dict[Process, int | None]
+    processes: Sequence[Process]  # those that have not been banned
+    models: dict[Process, int | None]  # the `Broadcast.model_id` that each has; updated in place
     is_replay: bool
 
     def __post_init__(self) -> None:
@@ -111,15 +106,10 @@ class Network:
 
 
 class ArrivalSource:
-    """Decides which replies arrive in which round. In this base class they all arrive at once.
+    """Decides which replies arrive in which round. In this base class they all arrive at once."""
 
-    Attributes:
-        now: The simulated time in seconds; None if the source has no clock.
-        is_replay: True if the rounds have closed before, and must close again below the quorum.
-    """
-
-    now: float | None = None
-    is_replay = False
+    now: float | None = None  # in simulated seconds; None if the source has no clock
+    is_replay = False  # the rounds have closed before, and must close again below the quorum
 
     def begin(self, round: int, roster: Roster) -> Participation:
         """Prepare a round. Its participants are drawn from the result's `participants`, if set."""

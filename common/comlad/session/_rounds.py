@@ -8,24 +8,18 @@ from comlad.wire import Broadcast, Inbox
 
 
 class OpenRound:
-    """A round that is waiting for replies.
-
-    Attributes:
-        estimator_states: The server's estimator states before the round, for devices to recover.
-        discarded: The number of rounds that earlier rollbacks have discarded.
-        is_measured: True if the record includes the distance and the duration of each reply.
-        reply_seconds: The time from the broadcast to the reply, by the devices of each stream.
-        attack_sees_cache, reports: As in `Participation`.
-    """
+    """A round that is waiting for replies."""
 
     def __init__(
         self, replies: Replies, broadcast: Broadcast, state: ServerState, is_measured: bool
     ) -> None:
-        self.replies, self.broadcast, self.is_measured = replies, broadcast, is_measured
+        self.replies, self.broadcast = replies, broadcast
+        self.is_measured = is_measured  # the record includes each reply's distance and duration
         self.plan, self.cohort = replies.plan, replies.cohort
-        self.estimator_states, self.discarded = state.estimator_states, state.discarded
-        self.reply_seconds: dict[tuple[int, ...], float] = {}
-        self.attack_sees_cache = False
+        self.estimator_states = state.estimator_states  # before the round, for devices to recover
+        self.discarded = state.discarded
+        self.reply_seconds: dict[tuple[int, ...], float] = {}  # since the broadcast, by stream
+        self.attack_sees_cache = False  # as in `Participation`
         self.reports: dict[int, SiteReport] = {}
         self.byte_count = ByteCount(replies.method.device_count)
         self.inbox = Inbox(replies, self.byte_count)
@@ -41,19 +35,13 @@ class OpenRound:
 
 
 class ClosedRound(NamedTuple):
-    """A round that has closed but is not yet recorded.
-
-    Args:
-        state: The server's state after the round.
-        pending: The devices whose replies may count in a later round.
-        sites: The reports on the model that the round started from; None if there are none.
-    """
+    """A round that has closed but is not yet recorded."""
 
     opened: OpenRound
-    state: ServerState
+    state: ServerState  # after the round
     outcome: Outcome
-    pending: frozenset[int] = frozenset()
-    sites: SiteEvaluation | None = None
+    pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
+    sites: SiteEvaluation | None = None  # the reports on the model that the round started from
 
     def participation(self) -> Participation:
         """The outcome for each device, without the fields of hooks."""

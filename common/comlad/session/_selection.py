@@ -9,20 +9,14 @@ from comlad.runs import SITE_PREFIX, Evaluation, Metrics, RollbackRecord, SiteEv
 
 
 class Best(NamedTuple):
-    """The best model so far, x_t with t = `rounds`.
-
-    Args:
-        value: The value of the metric that selected it.
-        by_device: The reports of this metric; empty for a metric of the server.
-        expected: As in `SiteEvaluation`.
-    """
+    """The best model so far, x_t with t = `rounds`."""
 
     rounds: int
-    value: float
+    value: float  # of the metric that selected it
     model: Vector
     buffers: Vector
-    by_device: Mapping[int, float]
-    expected: frozenset[int] = frozenset()
+    by_device: Mapping[int, float]  # the reports of this metric; empty for a metric of the server
+    expected: frozenset[int] = frozenset()  # as in `SiteEvaluation`
 
 
 class Selection(NamedTuple):
@@ -86,7 +80,6 @@ class Selection(NamedTuple):
         return {"best": {"metric": metric, "value": best.value, "rounds": best.rounds}}
 
     def state(self) -> HookState:
-        """The state for a snapshot."""
         if (best := self.best) is None:
             return HookState({}, {})
         values = best.rounds, best.value, [*best.by_device.items()], sorted(best.expected)

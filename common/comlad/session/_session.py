@@ -62,8 +62,7 @@ class Job(Protocol):
     def rounds(self) -> int: ...
 
     @property
-    def evaluation(self) -> Evaluation:
-        """The schedule of evaluations."""
+    def evaluation(self) -> Evaluation: ...
 
     @property
     def samples(self) -> Mapping[int, int]:
@@ -86,8 +85,7 @@ class Job(Protocol):
     def initial_buffers(self) -> Vector:
         """The buffers of x_0, shape (B,)."""
 
-    def roster(self) -> Roster:
-        """Create the roster of a new run."""
+    def roster(self) -> Roster: ...
 
     def hooks(
         self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
@@ -117,17 +115,11 @@ class _Recorded(NamedTuple):
 class Session:
     """Runs the rounds of a job in sequence, starting from a snapshot if one is given.
 
-    Attributes:
-        failure: The reason why the run ended early; None if it has not.
-        plans: The plans that busy devices were sent, by round.
-        delta_base: The plan from which the next broadcast may be a delta.
-
-    Raises:
-        ConfigError: The snapshot does not fit the job, or a hook cannot work with it.
+    Raises ConfigError if the snapshot does not fit the job, or a hook cannot work with it.
     """
 
     def __init__(self, job: Job, snapshot: Snapshot | None = None) -> None:
-        self.failure: RoundError | None = None
+        self.failure: RoundError | None = None  # the reason why the run ended early
         self._job, self.method, self.roster = job, job.method, job.roster()
         if snapshot is None:
             model, self.totals = job.initial_model(), Totals(self.method.device_count)
@@ -146,8 +138,9 @@ class Session:
         # After the last round in the totals, and after the last round that has a record.
         self._recorded = self._latest = self._capture(self.state)
         self._evaluated: ServerState | None = None  # the model whose metrics are pending
+        # The plan from which the next broadcast may be a delta.
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
-        self.plans: Mapping[int, RoundPlan] = {}
+        self.plans: Mapping[int, RoundPlan] = {}  # those that busy devices were sent, by round
 
     @property
     def rounds(self) -> int:
@@ -174,7 +167,6 @@ class Session:
 
     @property
     def recorded_buffers(self) -> Vector:
-        """The buffers of `recorded_model`."""
         return self._recorded.state.buffers
 
     def replace_job(self, job: Job) -> None:
@@ -197,7 +189,6 @@ class Session:
         return OpenRound(replies, broadcast, self.state, is_measured)
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
-        """Aggregate the accepted replies and update the model."""
         measure = any([opened.is_measured, *(hook.closing() for hook in self.hooks)])
         before, tally = self.state, self.roster.close(opened.cohort)
         stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
@@ -343,14 +334,10 @@ class Session:
         strangers: int = 0,
         unfinished: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """The contents of summary.json.
+        """The contents of summary.json; `engine` is "processes" or "inprocess".
 
-        Args:
-            engine: "processes" or "inprocess".
-            wall_seconds: The duration of all rounds.
-            versions: The versions of the programs and libraries that affect rounding.
-            strangers: The number of connections that were rejected before a device joined.
-            unfinished: The bytes of rounds that have no record, from `Totals.bytes_to_json`.
+        `strangers` counts the connections that were rejected before a device joined. `unfinished`
+        has the bytes of rounds without a record, from `Totals.bytes_to_json`.
         """
         (state, samples, _, selection), totals = self._recorded, self.totals
         if unfinished:

@@ -40,11 +40,7 @@ class Simulation:
         snapshot: The snapshot from which the run resumes.
         observe: Called with each assignment that devices compute, and their payloads.
 
-    Attributes:
-        recorded: The number of recorded rounds; None while a round is being recorded.
-
-    Raises:
-        ConfigError: The attack is an external program, or the snapshot does not fit the job.
+    Raises ConfigError if the attack is an external program, or the snapshot does not fit the job.
     """
 
     def __init__(
@@ -86,7 +82,7 @@ class Simulation:
                 self.arrivals.restore(clock["arrivals"])
                 roster.grace.restore(clock["grace"])
                 self._models |= {tuple(ids): id for ids, id in clock.get("models", ())}
-        self.recorded: int | None
+        self.recorded: int | None  # the number of recorded rounds; None while one is being recorded
         self._mark_recorded()
 
     def run_round(self) -> ClosedRound:

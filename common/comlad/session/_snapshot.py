@@ -32,7 +32,6 @@ class Snapshot:
     """The state of a run between two rounds. Random draws need none: they depend on the seed and t.
 
     Args:
-        round: t, the number of closed rounds.
         arrays: Arrays by path: "model", "buffers", "aggregate", "last_accepted" (rows of device id,
             next round and checksum), "samples" (rows of device id and count), "STAGE/NAME" for the
             aggregator, step and downlink, "estimators/DEVICE/NAME", "hooks/HOOK/NAME",
@@ -44,7 +43,7 @@ class Snapshot:
             the state of a simulated "clock".
     """
 
-    round: int
+    round: int  # t, the number of closed rounds
     arrays: _Arrays
     summary: Mapping[str, Any] = field(default_factory=dict)
 
@@ -57,7 +56,6 @@ class Snapshot:
         summary: Mapping[str, Any],
         device_states: DeviceStates,
     ) -> "Snapshot":
-        """Flatten the states of the server, the roster, the hooks and the devices."""
         accepted = [(device, *reply) for device, reply in state.last_accepted.items()]
         tree = {
             "model": state.model,
@@ -161,7 +159,6 @@ class Snapshot:
         return plans
 
     def samples(self) -> dict[int, int]:
-        """The sample counts in the roster."""
         return dict(self.arrays["samples"].tolist())
 
     def totals(self) -> Totals:
@@ -169,7 +166,6 @@ class Snapshot:
         return Totals.from_json(self.summary["totals"])
 
     def hook_states(self) -> dict[str, HookState]:
-        """The state of each hook, by name."""
         saved = self.summary["hooks"].items()
         return {name: HookState(values, self._under(f"hooks/{name}")) for name, values in saved}
 
