@@ -52,16 +52,13 @@ class SentReply(NamedTuple):
 
 @dataclass(eq=False)
 class RawReplies:
-    """The bytes of a round's replies, including the rejected ones.
-
-    `committed` is `Auditor.committed`, or None if replies carry no commitments.
-    """
+    """The bytes of a round's replies, including the rejected ones."""
 
     estimator: Estimator
     plan: RoundPlan
     cohort: Cohort
     states: Mapping[int, StateVectors]  # the server's estimator states before the round
-    committed: Mapping[int, Sequence[bytes]] | None
+    committed: Mapping[int, Sequence[bytes]] | None  # as in `Auditor`; None without commitments
     _sent: dict[int, SentReply] = field(default_factory=dict)
 
     @property
@@ -79,10 +76,13 @@ class RawReplies:
             reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
             raise MessageError(reason, key="indices", code="wrong-size")
         before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
-        known = [*self.committed.get(device, ())] if self.has_state(device) else [EMPTY_DIGEST]
-        if device in self.cohort.recovered and self.has_state(device):
-            known.append(state_digest(self.recovered_state(device)))
-        if before not in known:  # no proof of an attack: a restart of both ends can cause it
+        if not self.has_state(device):
+            is_known = before == EMPTY_DIGEST
+        elif device in self.cohort.recovered and before not in self.committed.get(device, ()):
+            is_known = before == state_digest(self.recovered_state(device))
+        else:
+            is_known = before in self.committed.get(device, ())
+        if not is_known:  # no proof of an attack: a restart of both ends can cause it
             reason = "the reply does not start from the state that the device committed to"
             raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
         self._sent[device] = SentReply(values, indices, before, after)
@@ -103,7 +103,7 @@ class RawReplies:
 
 
 class CommittedStates:
-    """The device's half of audits: commits to private states, and keeps them for the auditor."""
+    """The device's half of audits: appends commitments to payloads, and keeps the states."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
@@ -112,7 +112,6 @@ class CommittedStates:
     def __call__(
         self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
     ) -> Payloads:
-        """Append the commitments to the payloads."""
         committed = list(payloads)
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
             if payload is not None:

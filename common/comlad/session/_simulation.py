@@ -40,11 +40,7 @@ class Simulation:
         snapshot: The snapshot from which the run resumes.
         observe: Called with each assignment that devices compute, and their payloads.
 
-    Attributes:
-        recorded: The number of recorded rounds; None while a round is being recorded.
-
-    Raises:
-        ConfigError: The attack is an external program, or the snapshot does not fit the job.
+    Raises ConfigError if the attack is an external program, or the snapshot does not fit the job.
     """
 
     def __init__(
@@ -63,6 +59,7 @@ class Simulation:
         if (fleet := job.fleet) is not None:
             honest, byzantine = fleet.network.split(honest), fleet.network.split(byzantine)
         self._processes = processes = [*honest, *byzantine]
+        self._process_of = {device: process for process in processes for device in process}
         if participation is not None:
             arrivals = Replay(participation)
         elif arrivals is None and fleet is not None:
@@ -85,7 +82,7 @@ class Simulation:
                 self.arrivals.restore(clock["arrivals"])
                 roster.grace.restore(clock["grace"])
                 self._models |= {tuple(ids): id for ids, id in clock.get("models", ())}
-        self.recorded: int | None
+        self.recorded: int | None  # the number of recorded rounds; None while one is being recorded
         self._mark_recorded()
 
     def run_round(self) -> ClosedRound:
@@ -149,9 +146,9 @@ class Simulation:
             states = {}
             for request in audit.wanted():
                 assert committed is not None
-                device = request.device
-                stream = next(each for each in self._processes if device in each)
-                states[device], asked = committed.find(*request), encode_state_request(request)
+                device, stream = request.device, self._process_of[request.device]
+                states[device] = committed.find(*request)
+                asked = encode_state_request(request)
                 count_state_message(byte_count, Direction.DOWN, stream, device, asked)
                 for chunk in state_chunks(request, states[device]):
                     count_state_message(byte_count, Direction.UP, stream, device, chunk)
