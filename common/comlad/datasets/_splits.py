@@ -43,7 +43,7 @@ def split_samples(samples: Samples, subsets: int, rng: Generator, settings: Spli
         _check_sizes([*sizes], subsets, len(train), split)
         train = train[: sum(sizes)]
         if split == "dirichlet":
-            subset_of = sized_dirichlet_split(labels[train], sizes, alpha, rng)
+            subset_of = sized_dirichlet_split(_as_classes(labels[train]), sizes, alpha, rng)
         else:
             at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
             counts = (at_random * np.array(sizes)).astype(np.intp)

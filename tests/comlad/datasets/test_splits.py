@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets import SampleData
+from comlad.datasets import SampleData, Samples
 from comlad.datasets._splits import SplitKind
 from comlad.errors import ErrorCode
 
@@ -142,3 +142,15 @@ def test_rejects_impossible_splits(
 ) -> None:
     with raises(code, key):
         problem.load(subsets, 0)
+
+
+@pytest.mark.parametrize("sizes", [None, (150,) * 5])
+def test_dirichlet_split_of_continuous_targets_is_non_iid(sizes: tuple[int, ...] | None) -> None:
+    samples = Samples(np.zeros((1000, 1)), np.linspace(0, 1, 1000))
+    problem = SampleData(split="dirichlet", alpha=0.05, sizes=sizes)
+
+    train = problem.split_into(5, 0, samples).train
+
+    subsets = np.split(train["labels"], np.cumsum(train["sizes"])[:-1].tolist())
+    shares = [np.histogram(own, 10, (0, 1))[0].max() / len(own) for own in subsets]
+    assert np.mean(shares) > 0.3  # of a subset's most frequent decile; about 0.14 if IID
