@@ -39,6 +39,7 @@ class SampleObjective(Objective):
         self.sizes = sizes.astype(np.intp)
         self.scales: Floats = scales.astype(np.float64)
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
+        self._cache: dict[int, Any] = {}  # a statistic of each subset, which a subclass computes
 
     def label_of(self, index: int) -> int:
         """The value in `labels` for the class with this index."""
@@ -49,6 +50,7 @@ class SampleObjective(Objective):
         changed = self._with_labels(self.labels.copy())
         changed.features = deepcopy(self.features)
         changed.features[rows], changed.labels[rows] = features, labels
+        changed._cache = {}
         return changed
 
     def _with_labels(self, labels: Vector) -> Self:

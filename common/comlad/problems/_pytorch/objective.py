@@ -164,9 +164,8 @@ class TorchObjective(SampleObjective):
     def export(self, model: Vector, directory: Path) -> bool:
         """Save the transformers or peft submodule that contains all trained parameters, if any."""
         with self._evaluating(model) as replica:
-            for part in replica.module.modules():
-                trained = sum(parameter.requires_grad for parameter in part.parameters())
-                if hasattr(part, "save_pretrained") and trained == len(replica.parameters):
+            for part in (x for x in replica.module.modules() if hasattr(x, "save_pretrained")):
+                if sum(x.requires_grad for x in part.parameters()) == len(replica.parameters):
                     save_full_model(part, directory)
                     return True
         return False
@@ -181,8 +180,9 @@ class TorchObjective(SampleObjective):
             row[:] = 0
         parts = torch.from_numpy(row).split(self._network.lengths)
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
-        labels = self.labels[self._starts[subset] : self._starts[subset + 1]]
-        terms_per_sample = self._terms(labels) / max(len(labels), 1)
+        if (terms_per_sample := self._cache.get(subset)) is None:
+            labels = self.labels[self._starts[subset] : self._starts[subset + 1]]
+            terms_per_sample = self._cache[subset] = self._terms(labels) / max(len(labels), 1)
         for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
             batch = self.features[members], self.labels[members]
