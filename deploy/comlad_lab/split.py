@@ -49,11 +49,13 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> _File
     subsets = {"held-out": (parts.held_out["features"], parts.held_out["labels"])}
     ends = np.cumsum(parts.train["sizes"])[:-1].tolist()
     pieces = (np.split(parts.train[name], ends) for name in ("features", "labels"))
-    subsets |= {f"device-{device}": own for device, own in enumerate(zip(*pieces, strict=True))}
+    for device, (features, labels) in enumerate(zip(*pieces, strict=True)):
+        subsets[f"device-{device}"] = features, labels
     files = {}
     for name, (features, labels) in subsets.items():
         if samples.columns is None:
-            np.savez_compressed(archive := BytesIO(), features=features, labels=labels)
+            archive = BytesIO()
+            np.savez_compressed(archive, features=features, labels=labels)
             files[f"{name}.npz"] = archive.getvalue(), _describe(labels)
         else:
             rows = ([*x, label] for x, label in zip(features.tolist(), _names(labels), strict=True))

@@ -87,11 +87,12 @@ def read_idx_directory(source: str) -> Samples:
 
 def idx_files(source: Path) -> dict[tuple[str, str], Path]:
     """The IDX files of DIRECTORY or DIRECTORY/NAME, by dataset and content ("train images")."""
-    files, directory = {}, source if source.is_dir() else source.parent
+    directory, name = (source, None) if source.is_dir() else (source.parent, source.name)
+    files = {}
     # In this order, a plain file overrides its .gz.
     for path in sorted(directory.iterdir(), reverse=True) if directory.is_dir() else ():
         match = _IDX_NAME.fullmatch(path.name)
-        if match and (directory is source or match["set"] == source.name):
+        if match and name in (None, match["set"]):
             part = "train" if match["part"] == "train" else "test"
             files[match["set"] or "", f"{part} {match['array']}"] = path
     return files

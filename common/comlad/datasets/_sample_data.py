@@ -13,7 +13,7 @@ from comlad.datasets._encoding import Encoding, Scales, class_names, normalized_
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed, reading_test_set
 from comlad.datasets._sources import NAMED, read_samples
-from comlad.datasets._splits import Split, SplitKind, split_samples
+from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.errors import ConfigError
 from comlad.rng import Stream, run_generator
@@ -310,10 +310,17 @@ class SampleData(Validated):
         are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
         default: SplitKind = "label" if are_image_classes else "iid"
-        kind = self.split or (default if self.owner is None else "owner")
-        split = Split(kind, self.alpha, self.similarity, self.held_out_fraction, self.sizes)
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
-        return split_samples(samples, subsets, rng, split)
+        return split_samples(
+            samples,
+            subsets,
+            rng,
+            split=self.split or (default if self.owner is None else "owner"),
+            alpha=self.alpha,
+            similarity=self.similarity,
+            held_out=self.held_out_fraction,
+            sizes=self.sizes,
+        )
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:

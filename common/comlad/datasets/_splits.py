@@ -1,7 +1,7 @@
 """Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import numpy as np
 from numpy.random import Generator
@@ -17,19 +17,18 @@ _DIRICHLET_DRAWS = 100
 _RANGES = 10  # regression targets are binned into this many classes
 
 
-class Split(NamedTuple):
-    """The settings of a split, as `SampleData` describes them."""
-
-    kind: SplitKind
-    alpha: float
-    similarity: float
-    held_out: float
-    sizes: Sequence[int] | None
-
-
-def split_samples(samples: Samples, subsets: int, rng: Generator, settings: Split) -> Data:
-    """Hold out samples unless there is a test set, and split the rest."""
-    split, alpha, similarity, held_out, sizes = settings
+def split_samples(
+    samples: Samples,
+    subsets: int,
+    rng: Generator,
+    *,
+    split: SplitKind,
+    alpha: float,
+    similarity: float,
+    held_out: float,
+    sizes: Sequence[int] | None,
+) -> Data:
+    """Hold out samples unless there is a test set, and split the rest; see `SampleData`."""
     labels, held_out = samples.labels, 0 if samples.test else held_out
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)

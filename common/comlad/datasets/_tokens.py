@@ -153,7 +153,8 @@ def is_json_file(source: str) -> bool:
 
 def _read_records(source: str) -> list[Any]:
     """Parse a JSON list of records, or a sequence of records such as one per line."""
-    text, records, decoder, position = "".join(_read_text(source)), [], json.JSONDecoder(), 0
+    text, decoder = "".join(_read_text(source)), json.JSONDecoder()
+    records, position = [], 0
     while start := _NOT_SPACE.search(text, position):
         with as_data_error(source, "cannot be read as JSON"):
             value, position = decoder.raw_decode(text, start.start())

@@ -169,7 +169,7 @@ class Pretrained(NeuralNetwork):
 
 def _is_directory(name: str) -> bool:
     """Return True if the name is a path; names on the Hub never start with a dot or a slash."""
-    return name.startswith((".", "/"))
+    return name.startswith((".", "/")) and not is_reference(name)
 
 
 def _find_directory(name: str, code: Sequence[Path]) -> str:

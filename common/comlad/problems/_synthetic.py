@@ -130,10 +130,11 @@ class LinearRegressionObjective(LeastSquaresObjective):
         super().__init__(Data({**train, "scales": np.ones(sizes.size)}))
         if self.sizes.max() > 1:
             raise array_error("sizes", "must contain only ones and zeros")
-        self._rows = self._starts[1:] - 1  # of each subset's sample
+        self._rows = self._starts[1:] - 1  # a missing subset uses another row, times its size of 0
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        rows: Floats = self.features.take(members := self._rows[subsets], axis=0)
+        members = self._rows[subsets]
+        rows: Floats = self.features.take(members, axis=0)
         rows *= ((row_products(rows, model) - self.labels[members]) * self.sizes[subsets])[:, None]
         return rows
 
@@ -141,8 +142,8 @@ class LinearRegressionObjective(LeastSquaresObjective):
         # One row at a time, so that it stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):
-            row = self.features[member := self._rows[subset]]
-            (residual,) = row_products(row[None], model) - self.labels[member]
+            row = self.features[self._rows[subset]]
+            (residual,) = row_products(row[None], model) - self.labels[self._rows[subset]]
             np.multiply(row.take(coordinates), residual * self.sizes[subset], out=gradient)
         return result
 

@@ -119,9 +119,8 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
 
     layers = _adaptable_layers(module)
     architecture = getattr(getattr(module, "config", None), "model_type", None)
-    targets = lora.targets or DEFAULTS.get(architecture, "all")
-    if targets == "all":
-        targets = layers
+    chosen = lora.targets or DEFAULTS.get(architecture, "all")
+    targets = layers if chosen == "all" else list(chosen)
     names = [f".{name}" for name, _ in module.named_modules()]
     # peft ignores a name that matches nothing, as long as another one matches.
     if unknown := [x for x in targets if not any(name.endswith(f".{x}") for name in names)]:
@@ -135,14 +134,14 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     uses, ends = Counter(map(id, named.values())), tuple(f".{x}.weight" for x in targets)
     tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
     requirement, hint = "must not include tied weights", f"{listed(tied)} is tied to another layer"
-    require(not tied, "lora.targets", list(targets), requirement, hint, code="conflict")
+    require(not tied, "lora.targets", targets, requirement, hint, code="conflict")
     grouped = [k for k, x in module.named_modules() if getattr(x, "groups", 1) != 1]
     grouped = [name for name in grouped if f".{name}.weight".endswith(ends)]
     requirement = "must not include grouped convolutions"
     hint = f'use "all", or omit {listed(grouped)}'
-    require(not grouped, "lora.targets", list(targets), requirement, hint, code="conflict")
-    scale = {"r": lora.rank, "lora_alpha": lora.alpha or 2 * lora.rank}
-    config = peft.LoraConfig(**scale, target_modules=list(targets), task_type=task)
+    require(not grouped, "lora.targets", targets, requirement, hint, code="conflict")
+    alpha = lora.alpha or 2 * lora.rank
+    config = peft.LoraConfig(r=lora.rank, lora_alpha=alpha, target_modules=targets, task_type=task)
     with _loading("lora", write_fields(lora), "peft"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
         try:

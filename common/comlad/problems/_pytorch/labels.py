@@ -221,8 +221,9 @@ class LabelObjective(TorchObjective):
             found = f"shape {shape}" if shape else f"a {type(outputs).__name__}"
             reason = f"returned {found} for two samples; expected logits of shape (2, {classes})"
             raise setting_error("model", self._problem.model, reason, "mismatch")
-        reason = f"failed on outputs of shape {shape} and {targets.dtype} labels of shape"
-        reason += f" {tuple(targets.shape)}{'; if these are classes, set classes' * self._is_raw}"
+        labels = f"{targets.dtype} labels of shape {tuple(targets.shape)}"
+        hint = "; if these are classes, set classes" if self._is_raw else ""
+        reason = f"failed on outputs of shape {shape} and {labels}{hint}"
         with blaming("loss", self._loss_name, reason):
             loss = self._loss(outputs, targets)
             valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
