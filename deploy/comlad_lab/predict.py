@@ -45,7 +45,6 @@ def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> No
 
 
 def _as_csv(encoding: Encoding, prediction: Prediction) -> str:
-    """One row per sample, with its label and the probability of each class."""
     rows = [[encoding.label, *(f"p({name})" for name in encoding.classes or ())]]
     for row, label in enumerate(prediction.labels.tolist()):
         probabilities = () if prediction.probabilities is None else prediction.probabilities[row]

@@ -65,9 +65,8 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
 def read_idx_directory(source: str) -> Samples:
     """Read the training images and labels of a directory, and its test set if it has one.
 
-    Args:
-        source: The directory. If it contains several datasets, as EMNIST does, append the prefix
-            of one: "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
+    If the directory contains several datasets, as EMNIST does, append the prefix of one:
+    "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
     """
     files = idx_files(path := Path(source))
     names = sorted({name for name, _ in files})

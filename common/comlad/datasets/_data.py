@@ -29,24 +29,16 @@ class Data:
     - `classes` (1,), optional: K, for the labels 0..K−1 (default: the highest label + 1), or 0
       if the labels are not classes;
     - `class_weights` (K,), optional: the loss weight of each class (default: 1).
-
-    Args:
-        train: The training data, which the server sends to the devices.
-        held_out: The evaluation data, which stays on the server; may be empty.
-        copies: The subsets of Byzantine devices that only duplicate samples of other subsets.
-        encoding: The preprocessing that produced the arrays; None on devices or if synthetic.
-        warnings: Suspected problems with the data.
     """
 
-    train: Arrays
-    held_out: Arrays = field(default_factory=dict)
-    copies: tuple[int, ...] = ()
-    encoding: Encoding | None = None
-    warnings: tuple[str, ...] = ()
+    train: Arrays  # the server sends it to the devices
+    held_out: Arrays = field(default_factory=dict)  # stays on the server, for evaluation
+    copies: tuple[int, ...] = ()  # the Byzantine devices' subsets that duplicate other samples
+    encoding: Encoding | None = None  # the preprocessing; None on devices or for synthetic data
+    warnings: tuple[str, ...] = ()  # suspected problems with the data
 
     @property
     def has_classes(self) -> bool:
-        """True if the training samples are grouped into subsets and have class labels."""
         is_split = "sizes" in self.train and bool(np.any(self.train.get("classes", 1)))
         return is_split and _are_classes(self.train.get("labels"))
 

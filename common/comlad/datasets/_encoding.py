@@ -47,24 +47,15 @@ class Encoding:
     """The mapping from raw samples to a model's inputs and targets.
 
     Samples are first *arranged* (columns in the model's order, classes as 0 … K−1), then *scaled*.
-
-    Args:
-        label: The name of the label column in tables.
-        shape: The shape of one sample.
-        columns: The feature names in the model's order; None if features are unnamed.
-        classes: The names of the classes 0 … K−1; None in a regression.
-        scales: Standardizes the features; None leaves them unchanged.
-        label_scale: Standardizes regression targets; None leaves them unchanged.
-        raw_labels: Without classes, labels keep their values, shape and dtype.
     """
 
-    label: str
-    shape: tuple[int, ...]
-    columns: tuple[str, ...] | None = None
-    classes: tuple[str, ...] | None = None
-    scales: Scales | None = None
-    label_scale: Scales | None = None
-    raw_labels: bool = False
+    label: str  # the name of the label column in tables
+    shape: tuple[int, ...]  # of one sample
+    columns: tuple[str, ...] | None = None  # in the model's order; None if features are unnamed
+    classes: tuple[str, ...] | None = None  # the names of the classes 0 … K−1; None in a regression
+    scales: Scales | None = None  # of the features; None leaves them unchanged
+    label_scale: Scales | None = None  # of regression targets; None leaves them unchanged
+    raw_labels: bool = False  # without classes, labels keep their values, shape and dtype
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "Encoding":

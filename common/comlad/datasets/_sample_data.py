@@ -178,7 +178,6 @@ class SampleData(Validated):
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
-        """The shape of one sample according to `columns` or `shape`."""
         return (len(self.columns),) if self.columns else self.shape or ()
 
     @property
@@ -200,13 +199,11 @@ class SampleData(Validated):
         return self.data != DEVICES and not is_by_owner and self.sizes is None
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        """Resolve the paths in `data` and `test` against `directory`."""
         data = self.data if self.data in (DEVICES, *NAMED) else str(directory / self.data)
         test = str(directory / self.test) if self.test and self.test not in NAMED else self.test
         return replace(self, data=data, test=test)
 
     def load(self, subsets: int, seed: int) -> Data:
-        """Read the samples, split them into subsets, and encode them."""
         samples = self.read(subsets)
         if self.test is not None:  # of a language model
             with reading_test_set():
@@ -303,7 +300,6 @@ class SampleData(Validated):
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
-        """Hold out samples unless there is a test set, and split the rest into subsets."""
         if samples.test:
             self._forbid(("held_out",), "cannot be set, because the data includes a test set")
         # Tables default to IID, because their classes are often too imbalanced for a label split.

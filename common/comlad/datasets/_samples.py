@@ -22,28 +22,16 @@ _SHOWN = 10  # the maximum number of names in a message
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """Labelled samples, with the source's test set if it has one.
+    """Labelled samples, with the source's test set if it has one."""
 
-    Args:
-        features: Shape (m, …); float32, float64, or uint8 for images.
-        labels: Classes (integers or strings) or regression targets, shape (m,); a custom loss
-            accepts shape (m, …).
-        owners: The user or site that each sample belongs to, shape (m,).
-        test: The features and labels of the test set.
-        columns: The feature names, if the source has any.
-        omits_zeros: True if the format drops trailing features that are 0 in all samples.
-        has_labels: False if the labels are unknown; `labels` is then all zeros.
-        is_empty: With a privacy ledger, marks the samples that gradients ignore; shape (m,).
-    """
-
-    features: Array
-    labels: Array
-    owners: Array | None = None
-    test: tuple[Array, Array] | None = None
-    columns: tuple[str, ...] | None = None
-    omits_zeros: bool = False
-    has_labels: bool = True
-    is_empty: Array | None = None
+    features: Array  # shape (m, …); float32, float64, or uint8 for images
+    labels: Array  # integers, strings or regression targets; shape (m,), or (m, …) for custom loss
+    owners: Array | None = None  # the user or site of each sample, shape (m,)
+    test: tuple[Array, Array] | None = None  # features and labels
+    columns: tuple[str, ...] | None = None  # the feature names, if the source has any
+    omits_zeros: bool = False  # the format drops trailing features that are 0 in all samples
+    has_labels: bool = True  # if False, `labels` is all zeros
+    is_empty: Array | None = None  # with a privacy ledger, the samples to ignore; shape (m,)
 
     @classmethod
     def checked(
@@ -81,7 +69,6 @@ class Samples:
 
 
 def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
-    """The error for an unusable data source: "patients.csv: PROBLEM"."""
     return ConfigError(f"{source}: {problem}", key="data", code=code)
 
 

@@ -185,7 +185,6 @@ class _Table:
             check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")
 
     def _parse(self, text: str, place: str, column: str) -> float:
-        """Parse a feature value, which is a number or a boolean."""
         if is_number(text):
             return float(text)
         if (word := text.strip()).lower() in _BOOLEANS:

@@ -64,7 +64,6 @@ class NeuralNetwork(SampleData):
 def setting_error(
     key: str, value: object, problem: str, code: ErrorCode = "invalid-value"
 ) -> ConfigError:
-    """The error for a model, loss or metric that is unusable: "model 'cnn' PROBLEM"."""
     return ConfigError(f"{key} {value!r} {problem}", key=key, code=code)
 
 

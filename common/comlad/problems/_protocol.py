@@ -23,18 +23,12 @@ class Objective(Protocol):
     """The functions f_1..f_N on a given dataset.
 
     Inherit from this class to get the defaults: float64, x_0 = 0, and the loss as the only metric.
-
-    Attributes:
-        dtype: The dtype of gradients and of the updates derived from them.
-        threads: The number of threads that can compute gradients at once, each at its own model.
-        evaluation_every: The default of [evaluation] every.
-        evaluation_samples: The default of [evaluation] samples.
     """
 
-    dtype: np.dtype[Any] = np.dtype(np.float64)
-    threads: int = 1
-    evaluation_every: int = 1
-    evaluation_samples: int | Literal["all"] = "all"
+    dtype: np.dtype[Any] = np.dtype(np.float64)  # of gradients, and of the updates from them
+    threads: int = 1  # how many threads can compute gradients at once, each at its own model
+    evaluation_every: int = 1  # the default of [evaluation] every
+    evaluation_samples: int | Literal["all"] = "all"  # the default of [evaluation] samples
 
     @property
     def dimension(self) -> int:
@@ -89,13 +83,9 @@ class Objective(Protocol):
 
 @runtime_checkable
 class PredictingObjective(Protocol):
-    """An objective whose model predicts the labels of samples.
+    """An objective whose model predicts the labels of samples."""
 
-    Attributes:
-        held_out: The `features` and `labels` of the evaluation samples; may be empty.
-    """
-
-    held_out: Arrays
+    held_out: Arrays  # the `features` and `labels` of the evaluation samples; may be empty
 
     def outputs(self, model: Floats, features: NDArray[Any]) -> Vector | None:
         """Logits (m, K) or regression outputs (m, 1) for encoded features; None if neither."""
@@ -129,12 +119,9 @@ class FiniteSumObjective(Protocol):
     ) -> Vector:
         """Minibatch gradients of f_k, as a new array of shape (P, Q).
 
-        Each is an unbiased estimate of the gradient if its samples are drawn uniformly. Each row
-        must be bitwise independent of the other rows.
-
-        Args:
-            subsets: The subset k of each row, shape (P,); subsets may repeat.
-            samples: The minibatch of each row, as one or more indices into D_k.
+        Row p uses the subset k = `subsets[p]`, which may repeat, and the minibatch `samples[p]`:
+        one or more indices into D_k. It is an unbiased estimate of the gradient if the samples are
+        drawn uniformly. Each row must be bitwise independent of the other rows.
         """
 
 
@@ -169,8 +156,7 @@ class ClippingObjective(ScaledObjective, Protocol):
         No sample value may cause an error, either here or when the objective is constructed. Before
         the run, this method is called without subsets and may raise ConfigError to refuse the run.
 
-        Args:
-            clips: The maximum gradient norm of every sample in all subsets, shape (m,).
+        `clips` has the maximum gradient norm of every sample in all subsets, shape (m,).
         """
 
 

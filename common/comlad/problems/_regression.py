@@ -115,7 +115,6 @@ class LogisticRegression(SampleData):
         return result
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        """Map the labels to −1 and 1, and apply `unit_rows` and `bias`."""
         features = arrays["features"].reshape(len(arrays["features"]), -1)
         if self.unit_rows:
             features = float_features(features)[:]
@@ -157,7 +156,6 @@ class LogisticObjective(LinearModelObjective):
         return logits
 
     def _weighted(self, values: Floats, labels: Vector) -> Floats:
-        """Multiply per-sample values by their class weights."""
         weights = self._class_weights
         return values if weights is None else values * np.where(labels > 0, weights[1], weights[0])
 
@@ -205,7 +203,6 @@ class SoftmaxObjective(LinearModelObjective):
         self._class_weights = class_weights(data.train, self.classes)
 
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
-        """The derivative of each sample's loss with respect to its logits, shape (m, K)."""
         labels = self.labels[members]
         errors: Floats = np.exp(_log_softmax(products))
         errors[np.arange(len(labels)), labels] -= 1

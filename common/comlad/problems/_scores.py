@@ -12,18 +12,14 @@ HELD_OUT_LOSS = "held_out_loss"
 
 
 def scores(outputs: Vector, labels: Vector, encoding: Encoding | None = None) -> dict[str, float]:
-    """Score a model's outputs against known labels.
+    """Score logits (m, K) against classes 0 … K−1, or regression outputs (m, 1) against floats.
 
-    Args:
-        outputs: Logits of shape (m, K), or regression outputs of shape (m, 1).
-        labels: Integers 0 … K−1, or floats on the scale of the outputs; shape (m,).
-        encoding: Provides the scale of regression targets.
+    Classes get "accuracy", "balanced_accuracy" (the mean recall), "f1" and, if at least two classes
+    occur, "auc" (the area under the ROC curve). With K = 2 the last two are those of class 1;
+    otherwise they are one-vs-rest means. All means are over the classes that occur.
 
-    Returns:
-        For classes, "accuracy", "balanced_accuracy" (the mean recall), "f1" and, if at least two
-        classes occur, "auc" (the area under the ROC curve). With K = 2 the last two are those of
-        class 1; otherwise they are one-vs-rest means. All means are over the classes that occur.
-        For a regression, "rmse" in the original unit and, unless the labels are constant, "r2".
+    A regression's labels are on the scale of its outputs. It gets "rmse" in the original unit,
+    which `encoding` provides, and "r2" unless the labels are constant.
     """
     if labels.dtype.kind != "f":
         return _class_scores(outputs, np.maximum(labels, 0))

@@ -89,7 +89,6 @@ def class_count(labels: Vector, classes: Vector | None) -> int:
 
 
 def class_weights(train: Arrays, classes: int) -> Floats | None:
-    """The validated training array `class_weights`, if there is one."""
     if (weights := train.get("class_weights")) is None:
         return None
     if weights.shape != (classes,) or not _is_positive(weights):

@@ -239,7 +239,6 @@ class QuadraticObjective(Objective):
         return self.gradients_at(model, subsets, None)
 
     def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices | None) -> Floats:
-        """The gradients at these coordinates; None selects all coordinates."""
         if (known := self._offsets) is None:
             if coordinates is not None and coordinates.max(initial=0) < _BLOCK < len(model):
                 known = self._generate_offsets(_BLOCK)  # enough for the server's fingerprint

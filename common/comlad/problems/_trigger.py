@@ -61,10 +61,8 @@ class Trigger(Validated):
     ) -> Objective:
         """A copy of the objective in which some samples have the trigger and the target label.
 
-        Args:
-            fraction: The fraction of each subset to poison. The samples are evenly spaced.
-            part: Use only this one of `parts` consecutive parts of the trigger. If there are more
-                parts than pixels, columns or tokens, parts repeat.
+        A `fraction` of each subset is poisoned, evenly spaced. Only one `part` of the trigger's
+        `parts` consecutive parts is used; parts repeat if they outnumber its `size`.
         """
         stamp = self._stamp(objective)
         assert isinstance(objective, SampleObjective)

@@ -30,14 +30,8 @@ class FlatBuffers:
     """Moves a module's trained buffers to and from a float32 vector; integers are rounded.
 
     `new` is the `snapshot` of the module before any batch. `trials` are its snapshots before and
-    after a training batch, and after an evaluation batch.
-
-    Attributes:
-        names: The trained buffers, in the order of `named_buffers()`.
-        initial: Their values in a new module, shape (B,).
-
-    Raises:
-        ConfigError: The module has buffers that cannot be shared, or BatchNorm without statistics.
+    after a training batch, and after an evaluation batch. Raises ConfigError if the module has
+    buffers that cannot be shared, or BatchNorm without statistics.
     """
 
     def __init__(self, model: str, module: Any, new: Snapshot, trials: list[Snapshot]) -> None:
@@ -66,7 +60,7 @@ class FlatBuffers:
                     "training mode"
                 )
                 raise setting_error("model", model, reason, "conflict")
-        self.initial = _flatten([*initial.values()])
+        self.initial = _flatten([*initial.values()])  # of a new module, shape (B,)
 
     def read(self, module: Any) -> Vector:
         return _flatten(self._of(module))

@@ -158,7 +158,6 @@ class LabelObjective(TorchObjective):
         return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
 
     def _batch(self, features: Vector, labels: Vector, device: Any) -> tuple[Any, Any]:
-        """Convert samples to input and target tensors."""
         kind = None if self._is_raw else torch.float32 if self._classes is None else torch.int64
         return self._inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
 
@@ -213,7 +212,6 @@ class LabelObjective(TorchObjective):
         return outputs.float() if is_half else outputs
 
     def _check(self, module: Any, example: Forward) -> None:
-        """Raise ConfigError unless the loss accepts the module's outputs for the example."""
         outputs, targets, _ = example
         shape = tuple(getattr(outputs, "shape", ()))
         classes = self._classes if self._loss_name == "cross-entropy" else None

@@ -11,7 +11,6 @@ from comlad.problems._neural_network import setting_error
 
 
 def mlp(shape: Sequence[int], outputs: int) -> Any:
-    """A perceptron with one hidden layer of 100 units."""
     inputs = prod(shape)
     return nn.Sequential(nn.Flatten(), nn.Linear(inputs, 100), nn.ReLU(), nn.Linear(100, outputs))
 
@@ -51,7 +50,6 @@ def mse(outputs: Any, targets: Any) -> Any:
 
 
 def weighted_cross_entropy(weights: Any, outputs: Any, targets: Any) -> Any:
-    """The mean of the class-weighted losses."""
     # PyTorch's `weight=` normalizes by the batch's weights, which cancel in a single-class batch.
     losses = F.cross_entropy(outputs, targets, reduction="none")
     return (losses * weights.to(losses)[targets]).mean()

@@ -37,11 +37,9 @@ _DRAWS = fork_safe_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):
-    """The result of a forward pass: the outputs, the labels, and a function for the mean loss."""
-
     outputs: Any
     targets: Any
-    loss: Callable[[], Any]
+    loss: Callable[[], Any]  # computes the mean loss
 
 
 @dataclass(slots=True)
@@ -59,18 +57,9 @@ class FlatModule:
     Frozen parameters and buffers are initialized from seed 0, so they are equal in all processes.
     They keep their dtypes and are shared by all replicas, except for buffers that training changes.
 
-    Args:
-        trial: Runs an example batch through a module on the CPU, which initializes lazy layers and
-            reveals whether the module uses random numbers.
-        check: Validates the module (in evaluation mode) and a forward pass with gradients.
-
-    Attributes:
-        draws: Maps the training flag to whether the module uses random numbers, as dropout does.
-        recomputes: True if the backward pass runs layers again (gradient checkpointing).
-        output_shape: The shape of the outputs for the example batch.
-        activations: The total number of layer outputs for the example batch.
-        has_half_precision: True if any parameter has fewer than 32 bits.
-        traits: The result of `check`.
+    `trial` runs an example batch through a module on the CPU, which initializes lazy layers.
+    `check` validates the module (in evaluation mode) and a forward pass with gradients; its result
+    becomes `traits`. `output_shape` is the shape of the outputs for the example batch.
     """
 
     def __init__(
@@ -82,8 +71,9 @@ class FlatModule:
     ) -> None:
         self._problem, self._name, self._build, self._trial = problem, problem.model, build, trial
         self.device = _device(problem.device)
-        self.draws: dict[bool, bool] = {}
-        self.activations, self.recomputes = 0, False
+        self.draws: dict[bool, bool] = {}  # by training mode: the module uses random numbers
+        self.activations = 0  # the total number of layer outputs for the example batch
+        self.recomputes = False  # the backward pass runs layers again (gradient checkpointing)
         # PyTorch warns of this even in evaluation; `_connect_gradients` checks the gradients.
         warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
         module = run_seeded(0, self.device, partial(self._inspect, check))
