@@ -13,7 +13,7 @@ from comlad.datasets._encoding import Encoding, Scales, class_names, normalized_
 from comlad.datasets._plausibility import class_warnings, column_warnings
 from comlad.datasets._samples import Array, Samples, listed, reading_test_set
 from comlad.datasets._sources import NAMED, read_samples
-from comlad.datasets._splits import Split, SplitKind, split_samples
+from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.errors import ConfigError
 from comlad.rng import Stream, run_generator
@@ -178,7 +178,6 @@ class SampleData(Validated):
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
-        """The shape of one sample according to `columns` or `shape`."""
         return (len(self.columns),) if self.columns else self.shape or ()
 
     @property
@@ -200,13 +199,11 @@ class SampleData(Validated):
         return self.data != DEVICES and not is_by_owner and self.sizes is None
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        """Resolve the paths in `data` and `test` against `directory`."""
         data = self.data if self.data in (DEVICES, *NAMED) else str(directory / self.data)
         test = str(directory / self.test) if self.test and self.test not in NAMED else self.test
         return replace(self, data=data, test=test)
 
     def load(self, subsets: int, seed: int) -> Data:
-        """Read the samples, split them into subsets, and encode them."""
         samples = self.read(subsets)
         if self.test is not None:  # of a language model
             with reading_test_set():
@@ -303,17 +300,23 @@ class SampleData(Validated):
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
-        """Hold out samples unless there is a test set, and split the rest into subsets."""
         if samples.test:
             self._forbid(("held_out",), "cannot be set, because the data includes a test set")
         # Tables default to IID, because their classes are often too imbalanced for a label split.
         are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
         default: SplitKind = "label" if are_image_classes else "iid"
-        kind = self.split or (default if self.owner is None else "owner")
-        split = Split(kind, self.alpha, self.similarity, self.held_out_fraction, self.sizes)
         rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
-        return split_samples(samples, subsets, rng, split)
+        return split_samples(
+            samples,
+            subsets,
+            rng,
+            split=self.split or (default if self.owner is None else "owner"),
+            alpha=self.alpha,
+            similarity=self.similarity,
+            held_out=self.held_out_fraction,
+            sizes=self.sizes,
+        )
 
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:

@@ -1,7 +1,7 @@
 """Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import numpy as np
 from numpy.random import Generator
@@ -17,19 +17,18 @@ _DIRICHLET_DRAWS = 100
 _RANGES = 10  # regression targets are binned into this many classes
 
 
-class Split(NamedTuple):
-    """The settings of a split, as `SampleData` describes them."""
-
-    kind: SplitKind
-    alpha: float
-    similarity: float
-    held_out: float
-    sizes: Sequence[int] | None
-
-
-def split_samples(samples: Samples, subsets: int, rng: Generator, settings: Split) -> Data:
-    """Hold out samples unless there is a test set, and split the rest."""
-    split, alpha, similarity, held_out, sizes = settings
+def split_samples(
+    samples: Samples,
+    subsets: int,
+    rng: Generator,
+    *,
+    split: SplitKind,
+    alpha: float,
+    similarity: float,
+    held_out: float,
+    sizes: Sequence[int] | None,
+) -> Data:
+    """Hold out samples unless there is a test set, and split the rest; see `SampleData`."""
     labels, held_out = samples.labels, 0 if samples.test else held_out
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
@@ -43,7 +42,7 @@ def split_samples(samples: Samples, subsets: int, rng: Generator, settings: Spli
         _check_sizes([*sizes], subsets, len(train), split)
         train = train[: sum(sizes)]
         if split == "dirichlet":
-            subset_of = sized_dirichlet_split(labels[train], sizes, alpha, rng)
+            subset_of = sized_dirichlet_split(_as_classes(labels[train]), sizes, alpha, rng)
         else:
             at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
             counts = (at_random * np.array(sizes)).astype(np.intp)

@@ -39,6 +39,7 @@ class SampleObjective(Objective):
         self.sizes = sizes.astype(np.intp)
         self.scales: Floats = scales.astype(np.float64)
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
+        self._cache: dict[int, Any] = {}  # a statistic of each subset, which a subclass computes
 
     def label_of(self, index: int) -> int:
         """The value in `labels` for the class with this index."""
@@ -49,6 +50,7 @@ class SampleObjective(Objective):
         changed = self._with_labels(self.labels.copy())
         changed.features = deepcopy(self.features)
         changed.features[rows], changed.labels[rows] = features, labels
+        changed._cache = {}
         return changed
 
     def _with_labels(self, labels: Vector) -> Self:
@@ -87,7 +89,6 @@ def class_count(labels: Vector, classes: Vector | None) -> int:
 
 
 def class_weights(train: Arrays, classes: int) -> Floats | None:
-    """The validated training array `class_weights`, if there is one."""
     if (weights := train.get("class_weights")) is None:
         return None
     if weights.shape != (classes,) or not _is_positive(weights):

@@ -158,7 +158,6 @@ class LabelObjective(TorchObjective):
         return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
 
     def _batch(self, features: Vector, labels: Vector, device: Any) -> tuple[Any, Any]:
-        """Convert samples to input and target tensors."""
         kind = None if self._is_raw else torch.float32 if self._classes is None else torch.int64
         return self._inputs(features, device), torch.tensor(labels, device=device, dtype=kind)
 
@@ -213,7 +212,6 @@ class LabelObjective(TorchObjective):
         return outputs.float() if is_half else outputs
 
     def _check(self, module: Any, example: Forward) -> None:
-        """Raise ConfigError unless the loss accepts the module's outputs for the example."""
         outputs, targets, _ = example
         shape = tuple(getattr(outputs, "shape", ()))
         classes = self._classes if self._loss_name == "cross-entropy" else None
@@ -221,8 +219,9 @@ class LabelObjective(TorchObjective):
             found = f"shape {shape}" if shape else f"a {type(outputs).__name__}"
             reason = f"returned {found} for two samples; expected logits of shape (2, {classes})"
             raise setting_error("model", self._problem.model, reason, "mismatch")
-        reason = f"failed on outputs of shape {shape} and {targets.dtype} labels of shape"
-        reason += f" {tuple(targets.shape)}{'; if these are classes, set classes' * self._is_raw}"
+        labels = f"{targets.dtype} labels of shape {tuple(targets.shape)}"
+        hint = "; if these are classes, set classes" if self._is_raw else ""
+        reason = f"failed on outputs of shape {shape} and {labels}{hint}"
         with blaming("loss", self._loss_name, reason):
             loss = self._loss(outputs, targets)
             valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
