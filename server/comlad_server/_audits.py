@@ -174,7 +174,7 @@ class Audits(ServerHook):
         upload.is_complete = chunk.last
         upload.timer.advance(max(len(upload.data) - upload.credited, 0), time.monotonic())
         upload.credited = max(upload.credited, len(upload.data))
-        self._connections.changed.set()
+        self._connections.notify()
         return True
 
     async def complete(self, closed: ClosedRound) -> None:
@@ -226,7 +226,7 @@ class Audits(ServerHook):
             while not self._is_stopped and (seconds := self._send_requests()) > 0:
                 await self._connections.wait_for_change(seconds)
         if self._uploads:
-            self._connections.changed.set()  # the open round must learn of a stop too
+            self._connections.notify()  # the open round must learn of a stop too
         states = {each.device: self._decode(self._uploads.get(each)) for each in audit.wanted()}
         return {device: state for device, state in states.items() if state or not self._is_stopped}
 
@@ -250,7 +250,7 @@ class Rollbacks(ServerHook):
             self._connections.emit("searching", devices=devices)
             steps = self._rollback.search()
             while await asyncio.to_thread(next, steps, False):
-                self._connections.changed.set()
+                self._connections.notify()
                 await self._connections.wait_for_change()
 
     def closed(self, closed: ClosedRound) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from itertools import islice
 
 from comlad.config import PeerIdentity
@@ -39,6 +40,8 @@ from comlad_server.checkpoints import ServerTotals
 _SUSPENSION_S = 1.0, 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
+# The time for which the summary waits if all devices that need the final model are disconnected.
+_RETURN_S = 5.0
 
 
 class Connections:
@@ -57,19 +60,19 @@ class Connections:
         self.traffic = TrafficCounter(totals.setup, observe)
         self._faults = Counter[str]()  # the number announced in the open round, by kind
         self.streams: dict[bytes, Stream] = {}  # all streams that have joined, by token
-        self.by_device: dict[int, Stream] = {}  # the same streams
-        self.dispatcher = Dispatcher(roster, self.by_device, self.traffic, self.hooks)
+        self._by_device: dict[int, Stream] = {}  # the same streams
+        self.dispatcher = Dispatcher(roster, self._by_device, self.traffic, self.hooks)
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
-        self.changed = asyncio.Event()  # wakes up `wait_for_change`
-        self.stop_reason: str | None = None
+        self._changed = asyncio.Event()  # wakes up `wait_for_change`
+        self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
         """Send a round to its participants, and decide which replies to wait for."""
         self.dispatcher.opened = opened
         self._faults.clear()
-        self.traffic.current = self.traffic.unrecorded[opened.plan.round] = opened.byte_count
+        self.traffic.opened(opened.plan.round, opened.byte_count)
         self.dispatcher.open(opened, self._asked(), self.ready_devices)
 
     def receive(self, stream: Stream, data: bytes) -> None:
@@ -96,7 +99,7 @@ class Connections:
             if ends_reply(data):
                 self.dispatcher.replied(stream, exchange)
                 if self.roster.devices.grace_factor:  # any reply may shorten the grace period
-                    self.changed.set()
+                    self._changed.set()
                 if not exchange.is_open(opened):
                     self.slow.replied_late(exchange)
 
@@ -108,7 +111,7 @@ class Connections:
                 raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
             self._open.cohort.declined.update(stream.devices)
             self.dispatcher.awaited.difference_update(stream.devices)
-            self.changed.set()
+            self._changed.set()
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
         """Pass on a reply and send its Rejections; raises MessageError if there are too many."""
@@ -128,7 +131,7 @@ class Connections:
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
             raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
         if opened.cohort.all_replied(self.dispatcher.awaited):
-            self.changed.set()
+            self._changed.set()
 
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
@@ -159,7 +162,7 @@ class Connections:
         if (seconds := self._backoff.remaining(stream.backoff_keys, now)) > 0:
             reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
-        older = {self.by_device[i]: i for i in stream.devices if i in self.by_device}
+        older = {self._by_device[i]: i for i in stream.devices if i in self._by_device}
         is_own = all(is_same_key(stream.process_key, each.process_key) for each in older)
         if not (replace or is_own):
             taken = min(older.values())
@@ -175,13 +178,13 @@ class Connections:
             self.dispatcher.dismiss(set(replaced.devices).difference(stream.devices))
             reason = "replaced by a newer connection of the same devices"
             replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
-        self.by_device.update(dict.fromkeys(stream.devices, stream))
+        self._by_device.update(dict.fromkeys(stream.devices, stream))
         self.streams[stream.token] = stream
         if self.traffic.links is not None:
             self.traffic.links.add(stream)
         self.final.joined(stream)
         if self.final.is_due(stream):
-            self.changed.set()
+            self._changed.set()
         for device in stream.devices:
             self.roster.readmit(device)
         return self.dispatcher.joined(stream)
@@ -196,7 +199,7 @@ class Connections:
             stream.send_checkpoints(self._checkpoints)
         self.dispatcher.ready(stream, resume)
         self.final.offer(stream)
-        self.changed.set()
+        self._changed.set()
 
     def receive_report(self, stream: Stream, data: bytes) -> None:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
@@ -207,7 +210,7 @@ class Connections:
             raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
         stream.last_reported = round
         if self.final.confirm(stream, round, reports):
-            self.changed.set()
+            self._changed.set()
             if self.late.finished is not None:
                 self.late.tell_later(stream)
         elif self._open is not None and not self.run_is_over:
@@ -225,7 +228,7 @@ class Connections:
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
         """Return the server's copy of a device's estimator state, or raise MessageError."""
-        if self.by_device.get(device) is not stream:
+        if self._by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
             raise _unexpected(reason, Status.PERMISSION_DENIED, "device_id")
         if self._open is None or self._open.replies.plan_of(device).plan_id != plan_id:
@@ -255,9 +258,10 @@ class Connections:
     def _remove(self, stream: Stream) -> None:
         del self.streams[stream.token]
         for device in stream.devices:
-            del self.by_device[device]
-        was_ready, traffic = stream in self.ready, self.traffic
-        traffic.count([stream], self.ready, traffic.current if was_ready else self.totals.setup)
+            del self._by_device[device]
+        was_ready = stream in self.ready
+        byte_count = self.traffic.current if was_ready else self.totals.setup
+        self.traffic.count([stream], self.ready, byte_count)
         self.ready.discard(stream)
         self.ready_devices.difference_update(stream.devices)
         if was_ready and not self.run_is_over:
@@ -265,7 +269,7 @@ class Connections:
         elif not self.run_is_over:
             self._announce("not_ready", stream, peer=stream.peer)
         stream.close()
-        self.changed.set()
+        self._changed.set()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
         """Remove a stream that has violated the protocol, and suspend its devices."""
@@ -297,11 +301,11 @@ class Connections:
 
     def stream_of(self, device: int) -> Stream | None:
         """The stream of a device, if it is ready."""
-        return self.by_device[device] if device in self.ready_devices else None
+        return self._by_device[device] if device in self.ready_devices else None
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it are banned."""
-        if (stream := self.by_device.get(device)) and (refusal := self._refusal(stream)):
+        if (stream := self._by_device.get(device)) and (refusal := self._refusal(stream)):
             self._dismiss(stream)
             stream.end(refusal)
 
@@ -336,20 +340,23 @@ class Connections:
         """
         try:
             async with asyncio.timeout(timeout_s):
-                await self.changed.wait()
+                await self._changed.wait()
         except TimeoutError:
             return False
-        self.changed.clear()
-        if self.stop_reason is not None:
-            raise RoundError(self.stop_reason, code="stopped")
+        self._changed.clear()
+        if self._stop_reason is not None:
+            raise RoundError(self._stop_reason, code="stopped")
         return True
+
+    def notify(self) -> None:
+        self._changed.set()
 
     def stop(self, reason: str) -> None:
         """Make `wait_for_change` raise RoundError."""
-        self.stop_reason = reason
+        self._stop_reason = reason
         self.late.stop()
         self.emit("stopping", reason=reason)
-        self.changed.set()
+        self._changed.set()
 
     def interrupt(self) -> None:
         """End all streams of a resumable run, so that the devices try to reconnect."""
@@ -357,9 +364,21 @@ class Connections:
         for stream in self.streams.values():
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
+    async def deliver_final_model(self, seconds: float) -> None:
+        """Offer the final model, and wait up to `seconds` for the devices that asked for it."""
+        for stream in self.ready:
+            self.final.offer(stream)
+        end = limit = time.monotonic() + seconds
+        with suppress(RoundError):  # the server is being stopped
+            while self.final.pending and self._stop_reason is None:
+                are_gone = self.final.pending.isdisjoint(self._by_device)
+                end = min(end, time.monotonic() + _RETURN_S) if are_gone else limit
+                if not await self.wait_for_change(end - time.monotonic()):
+                    break
+
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
-        busy = [device for device, stream in self.by_device.items() if self.final.is_due(stream)]
+        busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
         self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
         await self.late.tell([x for x in self.streams.values() if not self.final.is_due(x)])
 
@@ -372,7 +391,7 @@ class Connections:
         if self._open is None or (participants := self._open.plan.participants) is None:
             return self.ready
         devices = self._open.cohort.devices if with_late else participants
-        return {self.by_device[device] for device in self.ready_devices.intersection(devices)}
+        return {self._by_device[device] for device in self.ready_devices.intersection(devices)}
 
     def warn(self, warnings: Iterable[str]) -> None:
         for warning in warnings:

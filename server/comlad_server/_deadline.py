@@ -51,7 +51,8 @@ class ReplyWait:
     async def _wait_one_deadline(self, seconds: float) -> bool:
         """Wait until the round may close or its deadline passes; return True if the run is over."""
         connections, dispatcher, cohort = self._connections, self._dispatcher, self._cohort
-        end, next_check = (now := time.monotonic()) + seconds, now + min(seconds, _MEASURE_S)
+        now = time.monotonic()
+        end, next_check = now + seconds, now + min(seconds, _MEASURE_S)
         while not self._may_close():
             if (now := time.monotonic()) >= next_check:
                 dispatcher.measure_progress()
@@ -59,7 +60,8 @@ class ReplyWait:
                     self._announce_late()
                     return False
                 if now - self._logged_at >= _LOG_S and (missing := sorted(cohort.missing)):
-                    self._logged_at, age = now, dispatcher.elapsed
+                    self._logged_at = now
+                    age = dispatcher.elapsed
                     connections.emit("long_round", round=cohort.round, seconds=age, devices=missing)
                 next_check = min(now + _MEASURE_S, end) if now < end else now + _MEASURE_S
                 continue
@@ -108,10 +110,11 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
     Raises:
         RoundError: The connection limit keeps the missing devices out, or the run was stopped.
     """
-    roster, ready, present = connections.roster, connections.ready, connections.ready_devices
-    devices = roster.devices
-    now, deadline_s = time.monotonic, devices.deadline_s or SHORTEST_DEADLINE_S
-    had_quorum, end = False, now() + deadline_s
+    roster, devices = connections.roster, connections.roster.devices
+    ready, present = connections.ready, connections.ready_devices
+    deadline_s = devices.deadline_s or SHORTEST_DEADLINE_S
+    had_quorum, end = False, time.monotonic() + deadline_s
+    # Not `absent_devices`, which would visit all devices at every join.
     while missing := devices.count - len(present) - len(set(roster.excluded) - present):
         has_quorum = len(present) >= (devices.quorum or devices.count)
         may_be_full = not has_quorum and len(ready) >= max_connections
@@ -122,13 +125,13 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
                 code="unavailable",
             )
         if has_quorum and not had_quorum:
-            end = now() + deadline_s
+            end = time.monotonic() + deadline_s
         had_quorum = has_quorum
-        if not await connections.wait_for_change(end - now()):
+        if not await connections.wait_for_change(end - time.monotonic()):
             if has_quorum:
                 return
             connections.emit("waiting", devices=connections.absent_devices)
-            end = now() + deadline_s
+            end = time.monotonic() + deadline_s
 
 
 async def wait_until_startable(connections: Connections, recorder: Recorder) -> None:

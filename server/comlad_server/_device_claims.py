@@ -29,10 +29,10 @@ class Claims:
         self.samples: dict[int, int] = {}  # by device id
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
-        self.reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
+        self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
         self._rounds: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
-        self.mismatched: dict[int, str] = {}  # builds that round differently, until recorded
+        self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
         self._warnings: list[str] = []  # about the weights
         self._checked = 0  # the number of devices that these warnings cover
 
@@ -57,7 +57,7 @@ class Claims:
         is_new = any(self._builds.get(device) != (build, differs) for device in devices)
         self._builds |= dict.fromkeys(devices, (build, differs))
         if is_new and differs:
-            self.mismatched |= dict.fromkeys(devices, build)
+            self._mismatched |= dict.fromkeys(devices, build)
         return is_new
 
     def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
@@ -67,7 +67,15 @@ class Claims:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
             if report.round > self._rounds.get(device, -1):
-                self._rounds[device], self.reports[device] = report.round, report
+                self._rounds[device], self._reports[device] = report.round, report
+
+    def take_reports(self) -> dict[int, SiteReport]:
+        reports, self._reports = self._reports, {}
+        return reports
+
+    def take_mismatched(self) -> dict[int, str]:
+        builds, self._mismatched = self._mismatched, {}
+        return builds
 
 
 class Fingerprints:

@@ -33,7 +33,8 @@ class Dispatcher:
     ) -> None:
         devices = roster.devices
         self._roster, self._devices, self._streams, self._clock = roster, devices, streams, clock
-        self._byte_count, self._hooks = lambda: traffic.current, hooks
+        self._hooks = hooks
+        self._byte_count = lambda: traffic.current  # at the time when a message is sent
         self.opened: OpenRound | None = None  # None between rounds
         self.awaited: set[int] = set()  # the devices whose replies the open round waits for
         self._opened_at, self._uploads = 0.0, Uploads()

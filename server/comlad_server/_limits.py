@@ -5,6 +5,7 @@ Times are in seconds, from any monotonic clock.
 
 import math
 from collections.abc import Collection, Hashable, Iterable
+from typing import NamedTuple
 
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
@@ -30,6 +31,11 @@ class JoinRateLimit:
         return any(self._periods[device][1] > self._max_joins for device in devices)
 
 
+class _Suspension(NamedTuple):
+    end: float = -math.inf
+    seconds: float = 0.0
+
+
 class ExponentialBackoff:
     """Suspends devices or certificates, doubling the duration from `first_s` up to `longest_s`.
 
@@ -38,24 +44,24 @@ class ExponentialBackoff:
 
     def __init__(self, first_s: float, longest_s: float) -> None:
         self._first_s, self._longest_s = first_s, longest_s
-        self._last: dict[Hashable, tuple[float, float]] = {}  # the end and the duration
+        self._last: dict[Hashable, _Suspension] = {}
         self._pruned_at = -math.inf
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
         """Suspend the keys that are not already suspended."""
         forgotten = now - self._longest_s
         if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
-            self._last = {key: last for key, last in self._last.items() if last[0] > forgotten}
+            self._last = {key: last for key, last in self._last.items() if last.end > forgotten}
             self._pruned_at = now
         for key in keys:
-            end, seconds = self._last.get(key, (-math.inf, 0.0))
+            end, seconds = self._last.get(key, _Suspension())
             if end <= now:
                 seconds = min(2 * seconds, self._longest_s) if end > forgotten else self._first_s
-                self._last[key] = now + seconds, seconds
+                self._last[key] = _Suspension(now + seconds, seconds)
 
     def remaining(self, keys: Iterable[Hashable], now: float) -> float:
         """Seconds until the last suspension of these keys ends."""
-        return max([now, *(self._last[key][0] for key in keys if key in self._last)]) - now
+        return max([now, *(self._last[key].end for key in keys if key in self._last)]) - now
 
     def suspended(self, now: float) -> dict[Hashable, float]:
         """All keys that are suspended, with the seconds that remain."""
@@ -92,7 +98,8 @@ class StragglerPolicy:
         participants, spare = self._devices.participants, self._devices.tolerated_per_round
         if self._devices.quorum is not None:
             spare = min(spare, participants - self._devices.quorum)
-        return connected.difference(late[: max(spare - (participants - len(connected)), 0)])
+        absent = participants - len(connected)
+        return connected.difference(late[: max(spare - absent, 0)])
 
 
 class RejectionBudget:

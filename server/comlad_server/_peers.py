@@ -186,8 +186,9 @@ class Peers:
         with suppress(ConfigError):  # the files are being replaced
             dates = expiry_dates(read_keys(directory))
         for identity, calls in self._calls.items():
-            if calls:
-                dates[identity.directory] = min(call.expires for call in calls)
+            for call in calls:  # a watcher may have a certificate for "server" too
+                name = identity.directory
+                dates[name] = min(call.expires, dates.get(name, math.inf))
         return dates
 
 

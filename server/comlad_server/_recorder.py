@@ -49,7 +49,8 @@ class Recorder:
         await self.complete()
         if self.closed is None:
             return
-        (closed, reply_seconds, close_seconds), self.closed = self.closed, None
+        closed, reply_seconds, close_seconds = self.closed
+        self.closed = None
         is_evaluated = self._session.is_evaluated(closed)
         if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
             await self._finish_evaluation()
@@ -59,8 +60,7 @@ class Recorder:
         record = self._session.new_record(closed, reply_seconds + close_seconds)
         seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
-        claims = self._connections.claims
-        record, claims.mismatched = replace(record, phases=phases, unlike=claims.mismatched), {}
+        record = replace(record, phases=phases, unlike=self._connections.claims.take_mismatched())
         if self._evaluation is not None:
             self._waiting.append(record)
         elif not is_evaluated:
@@ -68,7 +68,7 @@ class Recorder:
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
             self._evaluation = asyncio.create_task(in_thread)
-            self._evaluation.add_done_callback(lambda _: self._connections.changed.set())
+            self._evaluation.add_done_callback(lambda _: self._connections.notify())
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
@@ -117,7 +117,7 @@ class Recorder:
     def _write(self, records: list[RoundRecord]) -> None:
         for complete in records:
             record = self._session.add(complete)
-            self._connections.traffic.unrecorded.pop(record.round)
+            self._connections.traffic.recorded(record.round)
             self._results.add_round(record)
             self._connections.observe({"event": "round", "record": record})
             if not self._session.is_resumable:

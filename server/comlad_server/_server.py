@@ -25,13 +25,14 @@ from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._traffic import LinkCounter
 from comlad_server._training import TrainingRun
-from comlad_server._transport import choose_transport, connection_limit, listen
+from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
 from comlad_server.checkpoints import (
     Checkpoints,
     ServerTotals,
     find_checkpoint,
     with_checkpoint_scales,
 )
+from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations, StatusTracker
 from comlad_server.output_directory import finished_summary
 from comlad_server.result_files import Results
@@ -64,6 +65,10 @@ async def serve(
     Setting `stop` to a reason stops the run. A run that ends early raises RoundError.
     """
     transport = choose_transport(options.listen, options.keys, options.insecure)
+    # Wrong certificates or a wrong --page must fail before a large checkpoint is read.
+    credentials = None if options.keys is None else server_credentials(options.keys)
+    peers = Peers(options.keys)
+    dashboard = Dashboard(options.page, options.keys, options.page_public) if options.page else None
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
     out, resumed, finished = options.out, None, None
@@ -73,12 +78,11 @@ async def serve(
         prepared = with_checkpoint_scales(out, prepared, options.resume_from)
         resumed = find_checkpoint(out, prepared, options.resume_from)
     experiment, max_connections = prepared.experiment, connection_limit(prepared)
-    server, address = listen(prepared, options, max_connections)
+    server, address = listen(prepared, options, credentials, max_connections)
     tracker, log = StatusTracker(experiment, resumed), EventLog(experiment.devices.count)
+    operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop, _GRACE_S)
-        peers = Peers(options.keys)
-        operations = Operations(options, tracker, peers, log.observe, observer)
         await stack.enter_async_context(operations.serving(server))
         if finished is not None:
             connections = _finished_run(prepared, out, finished["rounds"], operations.observe)
@@ -91,8 +95,8 @@ async def serve(
                 connections.emit(kind, directory=str(out))
             await _stay(connections.late, options.stay_s, operations)
             return finished
-        resume, overwrite = options.resume, options.overwrite
-        with Results(out, experiment, resumed, resume, overwrite=overwrite) as results:
+        results = Results(out, experiment, resumed, options.resume, overwrite=options.overwrite)
+        with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(out, prepared, options.checkpoint_every)
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
             traffic, late = run.connections.traffic, run.connections.late

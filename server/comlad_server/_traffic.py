@@ -70,7 +70,7 @@ class TrafficCounter:
         self.links: LinkCounter | None = None  # set by --count-link
         self.congestion = CongestionControl()
         self.current = setup  # the byte count of the open round, if there is one
-        self.unrecorded: dict[int, ByteCount] = {}  # by round; the recorder removes its rounds
+        self._unrecorded: dict[int, ByteCount] = {}  # by round
         self._setup, self._observe = setup, observe
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
@@ -79,6 +79,15 @@ class TrafficCounter:
         self._latest: dict[int, _Meter] = {}  # by the first device of the stream
         self._sweep: asyncio.TimerHandle | None = None
         self._is_closed = False
+
+    def opened(self, round: int, byte_count: ByteCount) -> None:
+        self.current = self._unrecorded[round] = byte_count
+
+    def closed(self) -> None:
+        self.current = self._setup
+
+    def recorded(self, round: int) -> None:
+        del self._unrecorded[round]
 
     @contextmanager
     def counting(self, stream: Stream) -> Iterator[None]:
@@ -164,7 +173,7 @@ class TrafficCounter:
             self._take(meter)
             meter.tcp.close()
         self.count([x.stream for x in self._meters.values() if x.stream.interface], (), self._setup)
-        for count in self.unrecorded.values():
+        for count in self._unrecorded.values():
             unfinished.add_bytes(table := count.to_json())
             self._observe({"event": "unfinished", "traffic": table})
         self._meters, self._ended, self._is_closed = {}, set(), True
@@ -214,8 +223,9 @@ class LinkCounter:
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
         if stream.tcp and (name := _find_interface(*stream.tcp.addresses)):
+            stream.interface = name
             # Keep devices whose stream has ended: their packets may still be in flight.
-            stream.interface, devices = name, self._devices.setdefault(name, stream.devices)
+            devices = self._devices.setdefault(name, stream.devices)
             if set(stream.devices) - set(devices):
                 self._devices[name] = tuple(sorted({*devices, *stream.devices}))
 

@@ -6,7 +6,6 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 
 import asyncio
 import time
-from contextlib import suppress
 from typing import Any
 
 from comlad.audit import Auditor, Rollback
@@ -27,8 +26,6 @@ from comlad_server.result_files import Results, versions, write_experiment_file
 
 # The default of [devices] final_wait_s.
 _FINAL_WAIT_S = 600.0
-# The time for which the summary waits if all devices that need the final model are disconnected.
-_RETURN_S = 5.0
 
 
 class TrainingRun:
@@ -99,7 +96,6 @@ class TrainingRun:
         return summary
 
     async def _run_rounds(self) -> None:
-        """Devices idle between the last reply and the next broadcast, so other work comes later."""
         session, connections, recorder = self._session, self.connections, self._recorder
         claims, aggregation = connections.claims, self._prepared.experiment.aggregator
         while not session.is_over:
@@ -115,7 +111,7 @@ class TrainingRun:
             opened.cohort.samples = claims.samples  # devices may still join
             connections.open(opened)
             await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
-            await recorder.record()
+            await recorder.record()  # only now, because devices are idle until the broadcast
             if session.is_over:
                 return
             await ReplyWait(opened, connections, recorder).run()
@@ -127,9 +123,9 @@ class TrainingRun:
             connections.count_traffic()
             opened.cohort.samples = dict(claims.samples)
             opened.cohort.held_out = dict(claims.held_out)
-            opened.reports, claims.reports = claims.reports, {}
+            opened.reports = claims.take_reports()
             closed = session.close_round(opened)
-            connections.traffic.current = connections.totals.setup
+            connections.traffic.closed()
             for hook in connections.hooks:
                 hook.closed(closed)
             connections.slow.closed(closed)
@@ -201,14 +197,6 @@ class TrainingRun:
         if not final.pending:
             return False
         connections.emit("delivering", devices=sorted(final.pending))
-        for stream in connections.ready:
-            final.offer(stream)
-        end = limit = time.monotonic() + (session.roster.devices.final_wait_s or _FINAL_WAIT_S)
-        with suppress(RoundError):  # the server is being stopped
-            while final.pending and connections.stop_reason is None:
-                are_gone, now = final.pending.isdisjoint(connections.by_device), time.monotonic()
-                end = min(end, now + _RETURN_S) if are_gone else limit
-                if not await connections.wait_for_change(end - now):
-                    break
+        await connections.deliver_final_model(session.roster.devices.final_wait_s or _FINAL_WAIT_S)
         session.add_final_reports(final.reports, final.pending.union(connections.absent_devices))
         return True

@@ -1,6 +1,6 @@
 """The server's transport: mutual TLS, and limits on the resources that a peer can consume.
 
-The limits were tested with gRPC 1.80 to 1.85 against tests/hostile.py. It ignores unknown names.
+Tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown options.
 """
 
 import logging
@@ -31,16 +31,19 @@ _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
 def listen(
-    prepared: Prepared, options: ServerOptions, max_connections: int
+    prepared: Prepared,
+    options: ServerOptions,
+    credentials: grpc.ServerCredentials | None,
+    max_connections: int,
 ) -> tuple[grpc.aio.Server, str]:
     """Create a server that is bound to --listen, and return it with its actual address."""
     limits = transport_options(prepared, max_connections, options.keepalive_s, options.max_outage_s)
     server, address = grpc.aio.server(options=limits), options.listen
     try:
-        if options.keys is None:
+        if credentials is None:
             port = server.add_insecure_port(address)
         else:
-            port = server.add_secure_port(address, server_credentials(options.keys))
+            port = server.add_secure_port(address, credentials)
     except RuntimeError as error:
         raise cannot_listen("--listen", address) from error
     return server, f"{address.rpartition(':')[0]}:{port}"
@@ -56,8 +59,10 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
     if is_loopback(listen):
         return "plaintext on loopback"
     if not insecure:
-        problem = f"other hosts can reach {listen}; pass --keys DIR to enable TLS"
-        message = f"{problem}, or --insecure if every host on the network is trusted"
+        message = (
+            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
+            "every host on the network is trusted"
+        )
         raise ConfigError(message, key="--keys", code="missing")
     text = "--insecure: traffic is unencrypted, and anyone who reaches %s can impersonate a device"
     logger.warning(text, listen)

@@ -32,7 +32,8 @@ class RevocationList(NamedTuple):
 
 def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     """Check that the key, certificate and CA match each other and the identity."""
-    directory, (ca, certificate) = keys.directory, _certificates(keys).values()
+    directory = keys.directory
+    ca, certificate = _certificates(keys).values()
     try:
         key = load_pem_private_key(keys.key, None)
     except (ValueError, TypeError) as error:

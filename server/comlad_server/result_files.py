@@ -5,7 +5,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib.metadata import version
 from itertools import count, islice
 from pathlib import Path
@@ -44,10 +44,8 @@ logger = logging.getLogger(__name__)
 _EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
 
 
-class Results(ExitStack[None]):
+class Results(AbstractContextManager["Results"]):
     """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
-
-    The directory is locked until the object is closed.
 
     Args:
         resumed: The checkpoint to continue from; later rounds are removed from rounds.jsonl.
@@ -68,7 +66,6 @@ class Results(ExitStack[None]):
         *,
         overwrite: bool = False,
     ) -> None:
-        super().__init__()
         check_initial_model(directory, experiment)
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
@@ -112,7 +109,14 @@ class Results(ExitStack[None]):
             _remove_export(directory / EXPORTED)
             _remove_export(directory / BEST)
             write_experiment_file(directory, experiment)
-            self.push(on_error.pop_all())
+            self._open_files = on_error.pop_all()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close rounds.jsonl, so that another run can use the directory."""
+        self._open_files.close()
 
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""

@@ -93,6 +93,18 @@ def test_gives_the_state_once_to_each_stream() -> None:
     assert connections.recover_state(restarted, 3, 7) == STATE
 
 
+def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
+    connections, opened, (old,) = connect((1, 3))
+    connections.join(new := Stream((3,), write, PEER), replace=True)
+
+    connections.revoke(old, MessageError("revoked"))
+    connections.cut_off(old, "too many stray messages")
+    connections.leave(old)
+
+    assert [*connections.streams.values()] == [new]
+    assert connections.recover_state(new, 3, opened.plan.plan_id) == STATE
+
+
 def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     connections, opened, (stream,) = connect((1, 3))
     before = opened.byte_count.total(Direction.DOWN, Layer.MESSAGE)

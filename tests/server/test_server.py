@@ -1,10 +1,33 @@
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import grpc
 import grpc.aio
+import pytest
+from samples import small
 
+from comlad.errors import ConfigError
 from comlad_server import _server
+from comlad_server._options import ServerOptions
+
+
+@pytest.mark.parametrize("option", ["keys", "page"])
+def test_checks_certificates_and_page_before_reading_a_checkpoint(
+    option: str, tmp_path: Path
+) -> None:
+    wrong: dict[str, Any] = {option: {"keys": tmp_path, "page": "no port"}[option]}
+    out, checkpoint = tmp_path / "out", tmp_path / "missing.npz"
+    options = ServerOptions("127.0.0.1:0", out, resume=True, resume_from=checkpoint, **wrong)
+
+    async def run() -> None:
+        await _server.serve(small(), options, lambda _: None, asyncio.Future())
+
+    with pytest.raises(ConfigError) as caught:
+        asyncio.run(run())
+
+    assert caught.value.key == f"--{option}"
+    assert not out.exists()
 
 
 def test_waits_for_the_tasks_of_all_calls() -> None:

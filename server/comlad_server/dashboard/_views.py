@@ -51,9 +51,11 @@ class Views:
         self._runs: dict[str, Path] = {}
         self._list = b""
         self._entries: dict[Path, tuple[tuple[int, ...], _Entry]] = {}
-        self._view = lru_cache(_MAX_CACHED_VIEWS)(
-            lambda id, path: View(id, path, status if path == live else lambda: None, is_over)
-        )
+
+        def new_view(id: str, directory: Path) -> View:
+            return View(id, directory, status if directory == live else lambda: None, is_over)
+
+        self._view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
 
     def list(self) -> bytes:
         """All runs as JSON, newest first."""

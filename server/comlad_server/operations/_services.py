@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
@@ -42,12 +42,16 @@ class Operations:
     """Runs the services. `observe` passes an event to them and to `observers`."""
 
     def __init__(
-        self, options: ServerOptions, tracker: StatusTracker, peers: Peers, *observers: Observer
+        self,
+        options: ServerOptions,
+        tracker: StatusTracker,
+        peers: Peers,
+        dashboard: Dashboard | None,
+        observers: Iterable[Observer],
     ) -> None:
         self._options, self._tracker, self._peers = options, tracker, peers
         self._watch, self._health = WatchService(tracker, peers), HealthService()
-        page = options.page
-        self._dashboard = Dashboard(page, options.keys, options.page_public) if page else None
+        self._dashboard = dashboard
         self._is_healthy = False  # whether devices can connect
         self._metrics: str | None = None  # the address
         self._tables: asyncio.Task[None] | None = None
@@ -70,11 +74,12 @@ class Operations:
                 self._metrics = stack.enter_context(served)
             self._watch.add_to(server)
             self._health.add_to(server)
-            stack.callback(self._health.run_is_over.set)
+            stack.callback(self._health.end)
             stack.push_async_callback(self.end)
             if self._options.table_s is not None:
                 self._tables = asyncio.create_task(self._log_tables(self._options.table_s))
-            stack.callback(asyncio.create_task(self._peers.monitor(self.observe)).cancel)
+            monitor = asyncio.create_task(self._peers.monitor(self.observe))
+            stack.callback(monitor.cancel)
             yield
 
     @asynccontextmanager
@@ -106,7 +111,7 @@ class Operations:
     def _observe_end(self, event: Event) -> None:
         if event["event"] in ("stopping", "stopped", "finished"):
             self._is_healthy = False
-            self._health.run_is_over.set()
+            self._health.end()
         if event["event"] == "stopping" and self._dashboard is not None:
             self._dashboard.hurry()
 
@@ -184,24 +189,27 @@ class HealthService(health_pb2_grpc.HealthServicer):
     """
 
     def __init__(self) -> None:
-        self.run_is_over = asyncio.Event()
+        self._run_is_over = asyncio.Event()
 
     def add_to(self, server: grpc.aio.Server) -> None:
         health_pb2_grpc.add_HealthServicer_to_server(self, server)
         names = (_TRAINING, _WATCH, _HEALTH, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, server)
 
+    def end(self) -> None:
+        self._run_is_over.set()
+
     async def Check(self, request: HealthCheckRequest, context: _Context) -> Health:
         if request.service not in _CHECKED:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
-        return Health(status=Health.NOT_SERVING if self.run_is_over.is_set() else Health.SERVING)
+        return Health(status=Health.NOT_SERVING if self._run_is_over.is_set() else Health.SERVING)
 
     async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:
         """Send the status of a service now, and NOT_SERVING when the run is over."""
         if request.service not in _CHECKED:
             await context.write(Health(status=Health.SERVICE_UNKNOWN))
-        elif not self.run_is_over.is_set():
+        elif not self._run_is_over.is_set():
             await context.write(Health(status=Health.SERVING))
-        await self.run_is_over.wait()
+        await self._run_is_over.wait()
         if request.service in _CHECKED:
             await context.write(Health(status=Health.NOT_SERVING))
