@@ -65,11 +65,10 @@ class Connections:
         self._backoff = ExponentialBackoff(*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
-        self._changed = asyncio.Event()  # wakes up `wait_for_change`
+        self._changed = asyncio.Event()  # a stream has joined or left, or the round may close
         self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
-        """Send a round to its participants, and decide which replies to wait for."""
         self.dispatcher.opened = opened
         self._faults.clear()
         self.traffic.opened(opened.plan.round, opened.byte_count)
@@ -147,14 +146,10 @@ class Connections:
     # The interface for TrainingService.
 
     def join(self, stream: Stream, *, replace: bool = False) -> pb.Resume | None:
-        """Register the devices of a new stream, and return the offer to continue their round.
+        """Register a new stream and return the offer to continue its round, or raise MessageError.
 
         The stream takes over from older streams of the same process. With `replace`, which requires
         a certificate, it also takes over from those of other processes.
-
-        Raises:
-            MessageError: A device is already connected, is suspended or joins too often, or all the
-                devices are banned.
         """
         if (refusal := self._refusal(stream)) is not None:
             raise refusal
@@ -295,12 +290,10 @@ class Connections:
 
     @property
     def absent_devices(self) -> list[int]:
-        """The ids of all devices that are neither ready nor excluded."""
         devices = range(self.roster.devices.count)
         return sorted(set(devices).difference(self.ready_devices, self.roster.excluded))
 
     def stream_of(self, device: int) -> Stream | None:
-        """The stream of a device, if it is ready."""
         return self._by_device[device] if device in self.ready_devices else None
 
     def drop_if_banned(self, device: int) -> None:
@@ -333,11 +326,7 @@ class Connections:
         self.traffic.count(asked, self.ready, byte_count or self.traffic.current)
 
     async def wait_for_change(self, timeout_s: float | None = None) -> bool:
-        """Wait until a stream joins or leaves, or the round may close; False after the timeout.
-
-        Raises:
-            RoundError: The run was stopped.
-        """
+        """Return True after a change, or False after the timeout; raises RoundError if stopped."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
@@ -352,7 +341,6 @@ class Connections:
         self._changed.set()
 
     def stop(self, reason: str) -> None:
-        """Make `wait_for_change` raise RoundError."""
         self._stop_reason = reason
         self.late.stop()
         self.emit("stopping", reason=reason)

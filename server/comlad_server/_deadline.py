@@ -22,14 +22,11 @@ class ReplyWait:
         self._elapsed = 0.0  # since the broadcast, at the last test of the grace period
 
     async def run(self) -> None:
-        """Wait until all awaited devices have replied, or until the grace period or deadline ends.
+        """Wait until the round may close; raises RoundError if it still has too few replies.
 
         If there are too few replies at the deadline, either wait for up to [devices] repeats more
         deadlines, or let the round be skipped. A round is never skipped before its deadline,
         because devices that send invalid replies could otherwise use up all rounds.
-
-        Raises:
-            RoundError: There are still too few replies.
         """
         cohort, devices, dispatcher = self._cohort, self._devices, self._dispatcher
         seconds, left = devices.deadline_s or SHORTEST_DEADLINE_S, devices.repeats
@@ -105,11 +102,7 @@ class ReplyWait:
 
 
 async def wait_for_devices(connections: Connections, max_connections: float) -> None:
-    """Wait for all devices, or until the quorum has been connected for one deadline.
-
-    Raises:
-        RoundError: The connection limit keeps the missing devices out, or the run was stopped.
-    """
+    """Wait for all devices, or until the quorum has been connected for one deadline."""
     roster, devices = connections.roster, connections.roster.devices
     ready, present = connections.ready, connections.ready_devices
     deadline_s = devices.deadline_s or SHORTEST_DEADLINE_S
@@ -135,7 +128,6 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
 
 
 async def wait_until_startable(connections: Connections, recorder: Recorder) -> None:
-    """Wait until enough devices are connected to start a round."""
     roster, next_event = connections.roster, -math.inf
     if not roster.can_start(connections.ready_devices):
         await recorder.record_all()  # the wait may be long

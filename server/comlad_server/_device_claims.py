@@ -37,7 +37,6 @@ class Claims:
         self._checked = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
-        """Replace the counts and scales that these devices reported earlier."""
         for claimed, latest in ((counts.samples, self.samples), (counts.held_out, self.held_out)):
             for device in devices:
                 latest.pop(device, None)
@@ -128,7 +127,6 @@ class Fingerprints:
         return fingerprint
 
     def _effect(self) -> str:
-        """Explain how different floating-point rounding affects this experiment."""
         prepared, text = self._prepared, "the run may not be bitwise reproducible"
         if isinstance(prepared.method.coding, DecodableCoding):
             rounding = prepared.method.rounding

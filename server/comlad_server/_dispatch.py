@@ -77,7 +77,6 @@ class Dispatcher:
         return connected.difference(*busy)
 
     def owed_by(self, stream: Stream) -> Exchange | None:
-        """The exchange whose reply the stream's process still owes."""
         exchange = self._exchanges.get(stream.devices[0])
         return exchange if exchange is not None and exchange.is_owed else None
 
@@ -128,7 +127,6 @@ class Dispatcher:
             self.awaited |= self._disconnected
 
     def dismiss(self, devices: Collection[int]) -> None:
-        """Stop waiting for devices whose stream the server has ended."""
         for exchange in self._exchanges_of(devices):
             self._abandon(exchange)
         self.awaited.difference_update(devices)
@@ -153,7 +151,6 @@ class Dispatcher:
         return any(each.expires_at(median_s) > now for each in self._exchanges_of(devices))
 
     def has_transferred(self, devices: Iterable[int], seconds: float) -> bool:
-        """Return True if a transfer of one of these devices advanced in the last `seconds`."""
         since = self._clock() - seconds
         return any(each.progress.active_at > since for each in self._exchanges_of(devices))
 

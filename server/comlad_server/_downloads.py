@@ -29,11 +29,9 @@ _FIRST_REPORT_S, _REPORT_S = 2.0, 10.0
 
 @dataclass(slots=True)
 class _Progress:
-    """The timer of a stream, the timeouts that follow it, and its furthest dataset offset."""
-
     timer: ProgressTimer
     timeouts: set[asyncio.Timeout] = field(default_factory=set)
-    offset: int = 0
+    offset: int = 0  # the furthest one in the dataset
     dataset_bytes: int = 0
 
     def expire_at(self, when: float) -> None:
@@ -93,12 +91,9 @@ class Downloads:
         write: Callable[[bytes, int], Awaitable[None]],
         dataset: range | None = None,
     ) -> None:
-        """Send chunks, which are encoded only once the peer's previous fetch has ended.
+        """Write (chunk, payload size) pairs, which are encoded once the peer's last fetch ends.
 
-        Args:
-            chunks: Yields the arguments of `write`: a response and its number of payload bytes.
-            dataset: The offsets that are sent, if this is the dataset. Bytes that the stream has
-                fetched before are not progress.
+        `dataset` has the offsets that are sent, if this is the dataset. Repeats are not progress.
         """
         lock = self._locks.setdefault(stream.peer, asyncio.Lock())
         async with self.while_progressing(stream) as progress, lock:
@@ -124,7 +119,6 @@ class Downloads:
                 self._fetched_bytes.update(dict.fromkeys(stream.devices, sent))
 
     def _throttle(self, stream: Stream, size: int) -> None:
-        """Raise MessageError if these devices must pause because they fetch too often."""
         if (seconds := self._backoff.remaining(stream.devices, _now())) > 0:
             reason = f"the device fetched its dataset too often; try again in {seconds:.0f} s"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
@@ -138,7 +132,6 @@ class Downloads:
             self._next_report = asyncio.get_running_loop().call_later(seconds, self._report)
 
     def _report(self) -> None:
-        """Emit one event for all dataset downloads."""
         self._next_report = None
         if active := {stream: each for stream, each in self._streams.items() if each.dataset_bytes}:
             devices = sorted(device for stream in active for device in stream.devices)

@@ -55,7 +55,6 @@ class FinalModel:
         return stream.wants_model and self._encode is not None
 
     def offer(self, stream: Stream) -> None:
-        """Tell a ready stream to fetch the model, if that is due."""
         if stream.wants_model and self._encode:
             stream.drop_round()
             with suppress(ConnectionError):  # it does not read its messages
@@ -90,7 +89,6 @@ class LateDevices:
         self._changed, self._is_stopped = asyncio.Event(), False
 
     def expect(self, devices: Collection[int], finished: bytes) -> None:
-        """Record the Finished message and the devices that missed it."""
         self.finished, self._devices = finished, set(devices)
 
     async def tell(self, streams: Collection[Stream]) -> None:
@@ -127,7 +125,6 @@ class LateDevices:
         self._changed.set()
 
     def stop(self) -> None:
-        """Make current and future calls of `wait` return."""
         self._is_stopped = True
         self._changed.set()
 
@@ -142,6 +139,5 @@ class LateDevices:
                     await self._changed.wait()
 
     def close(self) -> None:
-        """Give up the streams that have not finished."""
         for task in self._tasks:
             task.cancel()

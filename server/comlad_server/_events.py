@@ -115,11 +115,8 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
 
 
 def event_printer(as_json: bool, json_log: bool = False) -> Observer:
-    """An observer that prints the progress of the run on stdout, as text or as JSON lines.
-
-    It prints no text next to a JSON log, with which containers merge stdout, or on a terminal where
-    the log shows the same lines.
-    """
+    """An observer that prints the progress of the run on stdout, as text or as JSON lines."""
+    # Text would repeat the log on a terminal, or corrupt a JSON log that is merged with stdout.
     is_logged = sys.stdout.isatty() and sys.stderr.isatty() and logger.isEnabledFor(logging.INFO)
     next_round_s = 0.0
     evaluated: Any = None  # the latest evaluated record, which may not have been printed
@@ -151,7 +148,6 @@ def _format_ids(devices: Sequence[int | str]) -> str:
 
 
 def format_devices(devices: Sequence[int]) -> str:
-    """Format ids as "device 3" or "devices 3, 4"."""
     return f"device{'s' * (len(devices) != 1)} {_format_ids(devices)}"
 
 
@@ -248,7 +244,6 @@ class EventLog:
             logger.warning(text, device, event["reason"], last, extra=event)
 
     def _log_stray_counts(self) -> None:
-        """Log the number of stray replies of each device that had several in a round."""
         text = "%d stray replies of device %d in round %d"
         for device, times in sorted(self._stray.items()):
             if times > 1:

@@ -40,10 +40,7 @@ class Progress:
         self._measured: tuple[int, float] | None = None  # the last byte count, and its time
 
     def transferred(self, total: int, max_bytes: int, now: float, sharing: int) -> None:
-        """Credit the growth of a stream's `total` bytes, up to `max_bytes` in all calls.
-
-        The minimum rate is divided among `sharing` processes.
-        """
+        """Credit the growth of `total`, up to `max_bytes`; `sharing` divides the minimum rate."""
         (before, since), self._measured = self._measured or (total, now), (total, now)
         size = min(total - before, max_bytes - self._credited_bytes)
         if size > 0:  # a new stream counts from zero again
@@ -58,10 +55,7 @@ class Progress:
         self._timer.expires_at = now + SILENCE_S
 
     def expires_at(self, median_s: float) -> float:
-        """The time at which the round stops waiting, unless the process makes further progress.
-
-        `median_s` is the time in which half of the devices replied; infinite until they have.
-        """
+        """The end of the wait without further progress; half of the replies took `median_s`."""
         return self._timer.expires_at - max(self._computing_s - COMPUTATION_FACTOR * median_s, 0)
 
 

@@ -22,11 +22,7 @@ class ServerHook:
         """Called before a round is sent to these devices."""
 
     def receive(self, stream: Stream, data: bytes) -> bool:
-        """Handle a message and return True if it is meant for this hook.
-
-        Raises:
-            MessageError: The message violates the protocol, so the stream must be cut off.
-        """
+        """Return True if the message is for this hook; a MessageError cuts off the stream."""
         return False
 
     async def closing(self) -> None:

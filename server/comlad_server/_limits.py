@@ -1,7 +1,4 @@
-"""Limits that keep a device process from stalling the run or exhausting the server's memory.
-
-Times are in seconds, from any monotonic clock.
-"""
+"""Limits that keep a device process from stalling the run or exhausting the server's memory."""
 
 import math
 from collections.abc import Collection, Hashable, Iterable
@@ -48,14 +45,13 @@ class ExponentialBackoff:
         self._pruned_at = -math.inf
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
-        """Suspend the keys that are not already suspended."""
         forgotten = now - self._longest_s
         if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
             self._last = {key: last for key, last in self._last.items() if last.end > forgotten}
             self._pruned_at = now
         for key in keys:
             end, seconds = self._last.get(key, _Suspension())
-            if end <= now:
+            if end <= now:  # a current suspension is not extended
                 seconds = min(2 * seconds, self._longest_s) if end > forgotten else self._first_s
                 self._last[key] = _Suspension(now + seconds, seconds)
 
@@ -87,11 +83,9 @@ class StragglerPolicy:
         self._backoff.suspend(devices, now)
 
     def is_late(self, devices: Iterable[int], now: float) -> bool:
-        """Return True if one of these devices has missed a deadline recently."""
         return self._backoff.remaining(devices, now) > 0
 
     def awaited(self, connected: set[int], now: float) -> set[int]:
-        """The connected devices that a round opening now should wait for."""
         if not (seconds := self._backoff.suspended(now)):
             return connected
         late = sorted(connected & seconds.keys(), key=lambda device: (-seconds[device], device))
@@ -143,9 +137,6 @@ class ProgressTimer:
         self.expires_at = now + silence_s
 
     def advance(self, size: int, now: float, since: float | None = None) -> None:
-        """Credit `size` bytes that arrived by `now`.
-
-        With `since`, the time at which they began to arrive, they also revive an expired timer.
-        """
+        """Credit bytes that arrived between `since` and `now`; `since` revives an expired timer."""
         start = self.expires_at if since is None else max(self.expires_at, since)
         self.expires_at = min(start + size / self._min_rate, now + self._silence_s)

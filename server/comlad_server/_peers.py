@@ -152,7 +152,6 @@ class Peers:
         self._revoked = newer
 
     def _update_revocations(self, directory: Path) -> None:
-        """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revoked
         try:
             self._read_revocations(directory)

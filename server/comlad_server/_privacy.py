@@ -35,8 +35,6 @@ def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
 
 
 class RequireNoise(ServerHook):
-    """Admits only devices that add noise."""
-
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         if not claims.adds_noise:
             reason = "this run requires differential privacy, but the device does not add noise"

@@ -37,7 +37,6 @@ class Recorder:
         connections.send_checkpoints(checkpoints.rounds())
 
     async def complete(self) -> None:
-        """Let the hooks finish their work on the last closed round."""
         closed, self.closed = self.closed, None  # if a hook fails, the round is not recorded
         if closed is not None:
             for hook in self._connections.hooks:
@@ -78,10 +77,7 @@ class Recorder:
         await self._finish_evaluation()
 
     async def poll(self) -> bool:
-        """Record a finished evaluation, which frees its model; return True if the run is over.
-
-        This happens during a round, so that a checkpoint is written while the devices compute.
-        """
+        """Record a finished evaluation while devices compute; return True if the run is over."""
         if self._evaluation is not None and self._evaluation.done():
             await self._finish_evaluation()
         return self._session.is_over
@@ -125,7 +121,6 @@ class Recorder:
         self._save_if_due()
 
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
-        """Start writing a checkpoint if one is due and none is being written."""
         if self._saving is not None and not self._saving.done():
             return
         results, connections = self._results, self._connections

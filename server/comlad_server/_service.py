@@ -97,7 +97,6 @@ class TrainingService:
             await abort(context, error)
 
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
-        """Send the dataset of a stream in chunks, from the requested offset."""
         try:
             with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = self._connections.of_token(request.token, call.identity)
@@ -124,7 +123,6 @@ class TrainingService:
     async def fetch_estimator_state(
         self, request: pb.FetchEstimatorStateRequest, context: _Context
     ) -> None:
-        """Send the server's part of a device's estimator state in chunks."""
         connections, device = self._connections, request.device_id
         try:
             with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
@@ -234,7 +232,6 @@ class TrainingService:
             raise
 
     async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
-        """Accept a stream's Ready, unless a hook refuses it."""
         connections, devices = self._connections, stream.devices
         event = await self._fingerprints.compare(devices, claims.arithmetic)
         is_match = event is not None and event["event"] == "arithmetic_match"

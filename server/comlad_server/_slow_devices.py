@@ -27,7 +27,6 @@ class SlowDevices:
         self._late_replies: Counter[int] = Counter()  # by the first device of a process
 
     def overdue(self, exchange: Exchange) -> None:
-        """Record that a deadline has passed while an awaited process still owes its reply."""
         self._overdue.update(dict.fromkeys(exchange.devices, exchange))
         exchange.missed_at = time.monotonic()
 

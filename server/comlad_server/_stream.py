@@ -19,13 +19,7 @@ _MAX_QUEUED = 32
 
 
 class Stream:
-    """The server's end of a gRPC stream; writes in the background, so that no round waits for it.
-
-    Args:
-        devices: The ids of the process's devices, by slot.
-        write: Sends a message; raises grpc.aio.BaseError if the peer is gone.
-        process_key: Join.process_key; empty if the process has none.
-    """
+    """The server's end of a gRPC stream; writes in the background, so that no round waits."""
 
     def __init__(
         self,
@@ -34,8 +28,8 @@ class Stream:
         peer: str = "",
         process_key: bytes = b"",
     ) -> None:
-        self.devices = devices
-        self.peer, self.process_key = peer, process_key
+        self.devices = devices  # by slot
+        self.peer, self.process_key = peer, process_key  # the key is empty if Join has none
         self.message_bytes = 0  # of all messages so far, in both directions
         self.token = secrets.token_bytes(16)  # identifies the stream in other calls
         self.backoff_keys: tuple[Hashable, ...] = devices  # suspended if the stream is cut off
@@ -47,7 +41,7 @@ class Stream:
         self.interface: str | None = None  # the network interface, if these are counted
         self.end_reason: MessageError | None = None  # sent to the peer if the server ends it
         self.on_end: Callable[[], object] = lambda: None
-        self._write = write
+        self._write = write  # raises grpc.aio.BaseError if the peer is gone
         self.tcp: TcpCounter | None = None  # None if the connection cannot be counted
         self.meter: MessageCounter | None = None  # counts messages once the kernel has sent them
         self._queue: deque[bytes] = deque()
@@ -113,7 +107,6 @@ class Stream:
         self.on_end()
 
     def end(self, reason: MessageError) -> None:
-        """End the stream immediately, and tell the peer why."""
         self.end_reason = reason
         self.on_end()
 

@@ -152,16 +152,13 @@ class TrafficCounter:
                 lost += previous.claim(report.previous_sent - received)
         self._take(meter, lost=lost)
 
-    async def settle(self, since: float, *, is_interrupted: bool) -> None:
-        """Wait for remote devices to receive queued data and to report their retransmissions.
-
-        Args:
-            since: The end of the run on the monotonic clock; the time limit counts from there.
-            is_interrupted: True if the streams were ended, so that devices must first reconnect.
-        """
+    async def settle(self, ended_at: float, *, is_interrupted: bool) -> None:
+        """Wait for remote devices to receive queued data and to report their retransmissions."""
         if remote := [meter.tcp for meter in self._meters.values() if meter.tcp.is_remote]:
-            reported = since + 2 * (RETRANSMISSIONS_S + max(x.read().rtt_us for x in remote) / 1e6)
-            while (now := time.monotonic()) < since + _SETTLE_S and (
+            rtt_s = max(tcp.read().rtt_us for tcp in remote) / 1e6
+            reported = ended_at + 2 * (RETRANSMISSIONS_S + rtt_s)
+            # Interrupted devices must first reconnect, so they get the whole time.
+            while (now := time.monotonic()) < ended_at + _SETTLE_S and (
                 is_interrupted or now < reported or any(tcp.read().unsent for tcp in remote)
             ):
                 await asyncio.sleep(_POLL_S)
@@ -250,7 +247,6 @@ class LinkCounter:
 
 
 def _read_counters() -> dict[str, Traffic]:
-    """The traffic of each interface since it was created."""
     import psutil  # only --count-link needs it
 
     return {

@@ -157,7 +157,6 @@ class TrainingRun:
         self.service.announce_scales(self._prepared)
 
     async def _write_results(self, transport: str) -> dict[str, Any]:
-        """Record the closed rounds, write the last checkpoint, and return the summary."""
         session, connections, totals = self._session, self.connections, self._results.totals
         ended = time.monotonic()
         for hook in connections.hooks:

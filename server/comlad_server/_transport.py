@@ -25,7 +25,8 @@ logger = logging.getLogger(__name__)
 _CALLS_PER_CONNECTION = 4
 # Spare connections for watchers, health checks, reconnecting devices and new peers.
 _MORE_CONNECTIONS = 128
-# Each connection uses its socket and a duplicate descriptor for counting bytes.
+# Each connection uses its socket and a duplicate descriptor for counting bytes. The other files
+# are reserved, so that the server can always write its results.
 _FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
 _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
@@ -146,10 +147,7 @@ def transport_options(
 
 
 def connection_limit(prepared: Prepared) -> int:
-    """Return the maximum number of connections, raising the open-file limit if necessary.
-
-    Some descriptors are reserved, so that the server can always write its results.
-    """
+    """Return the maximum number of connections, raising the open-file limit if necessary."""
     wanted = prepared.experiment.devices.count + _MORE_CONNECTIONS
     try:
         import resource

@@ -101,7 +101,6 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
 
 
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
-    """Read the stored replies of a round, by device id."""
     with reading(file := directory / AUDITS / "replies" / f"{round}.npz"):
         arrays = _unpack(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}

@@ -52,7 +52,6 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
 
 
 def check_dates(keys: Keys) -> None:
-    """Raise ConfigError if a certificate has expired or is not valid yet."""
     now = datetime.now(UTC)
     for path, certificate in _certificates(keys).items():
         first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc

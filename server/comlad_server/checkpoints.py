@@ -42,8 +42,6 @@ _KEPT = 2
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The state of a run between two rounds."""
-
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
     totals: Mapping[str, Any] = field(default_factory=dict)  # `ServerTotals`, or only `seconds`
@@ -128,7 +126,6 @@ class Checkpoints:
         return is_due and self._every > 0
 
     def rounds(self) -> set[int]:
-        """The round numbers of the existing checkpoints."""
         return {int(path.stem[-10:]) for path in list_checkpoints(self._directory)}
 
     def save(self, checkpoint: Checkpoint) -> Path:
@@ -239,7 +236,6 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
 
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
-    """Raise ConfigError for the first setting that differs from the checkpoint's."""
     for name in sorted({**present, **earlier}, key=lambda name: name == "rounds"):
         old, new, key = earlier.get(name), present.get(name), name
         if old == new:

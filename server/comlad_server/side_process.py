@@ -20,9 +20,7 @@ from comlad.errors import describe_exception
 class SideProcess:
     """Starts a process whose module calls `run_side_process`.
 
-    Args:
-        warn: Called at most once, with the reason, if the process fails or cannot be started.
-        communicate: Called in a thread; uses the socket until it is closed.
+    `warn` gets the reason if it fails. `communicate` uses its socket, in a thread, until it closes.
     """
 
     def __init__(

@@ -26,10 +26,7 @@ _STATIC = Path(__file__).with_name("static")
 
 
 def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
-    """Write page.html, a self-contained dashboard of one or more runs, and return its path.
-
-    `out` is the target directory (default: the first run's directory).
-    """
+    """Write a self-contained page.html to `out` (default: the first run), and return its path."""
     runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]

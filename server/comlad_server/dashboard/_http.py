@@ -156,7 +156,6 @@ class DashboardServer:
     async def _stream(
         self, request: web.BaseRequest, client: "_Connection", view: View
     ) -> web.StreamResponse:
-        """Send the view after each change, until the live run is over."""
         if self.streams >= _MAX_STREAMS:
             return _text(503, f"the dashboard is already open in {_MAX_STREAMS} tabs; close one")
         response = web.StreamResponse(headers=_HEADERS | {"Content-Type": "text/event-stream"})

@@ -108,10 +108,7 @@ class Dashboard:
             self._process.wait()
 
     def end(self, at_once: bool = False) -> None:
-        """Show the end of the run, and wait until page.html is written.
-
-        With `at_once`, do not wait for a browser that is still starting.
-        """
+        """Show the end and write page.html; `at_once` skips the wait for a starting browser."""
         self._listener.close()
         self._is_over, self._exit_now = True, at_once
         if self._process is not None:
@@ -147,7 +144,6 @@ class RunLink:
         self._asked_s, self._answered = -math.inf, threading.Event()
 
     def follow(self) -> None:
-        """Receive status updates until the run is over."""
         with suppress(ConnectionError):
             for line in self._lines:
                 self._state |= json.loads(line)

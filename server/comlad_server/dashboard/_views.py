@@ -70,7 +70,6 @@ class Views:
             return self._view(id, self._runs[id]) if id in self._runs else None
 
     def _refresh(self) -> None:
-        """Scan for runs, unless the last scan is recent."""
         if (started_s := time.monotonic()) < self._next_refresh_s:
             return
         # Ignore symbolic links that point outside the root.
@@ -125,7 +124,6 @@ class View:
         return entry | {"closed": status["closed_rounds"]}
 
     def _refresh(self) -> None:
-        """Read new rounds, unless the last read is recent."""
         started_s, is_last = time.monotonic(), self._is_over.is_set()
         if started_s < self._next_refresh_s and is_last == self._update.is_last:
             return

@@ -58,7 +58,6 @@ class Operations:
         self.observe = fan_out([tracker.observe, *observers, self._observe_end])
 
     async def start(self, server: grpc.aio.Server, address: str) -> None:
-        """Start the gRPC server, and announce the addresses."""
         await server.start()
         self._is_healthy = True
         self.observe({"event": "listening", "address": address})
@@ -138,7 +137,6 @@ class WatchService:
         server.add_registered_method_handlers(_WATCH, methods)
 
     async def watch(self, _: bytes, context: _Context) -> None:
-        """Send the status now and after changes, until the run is over."""
         try:
             with self._peers.admitted(context, "watcher"):
                 await self._serve(context)
@@ -205,7 +203,6 @@ class HealthService(health_pb2_grpc.HealthServicer):
         return Health(status=Health.NOT_SERVING if self._run_is_over.is_set() else Health.SERVING)
 
     async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:
-        """Send the status of a service now, and NOT_SERVING when the run is over."""
         if request.service not in _CHECKED:
             await context.write(Health(status=Health.SERVICE_UNKNOWN))
         elif not self._run_is_over.is_set():
