@@ -22,14 +22,11 @@ class ReplyWait:
         self._elapsed = 0.0  # since the broadcast, at the last test of the grace period
 
     async def run(self) -> None:
-        """Wait until all awaited devices have replied, or until the grace period or deadline ends.
+        """Wait until the round may close; raises RoundError if it still has too few replies.
 
         If there are too few replies at the deadline, either wait for up to [devices] repeats more
         deadlines, or let the round be skipped. A round is never skipped before its deadline,
         because devices that send invalid replies could otherwise use up all rounds.
-
-        Raises:
-            RoundError: There are still too few replies.
         """
         cohort, devices, dispatcher = self._cohort, self._devices, self._dispatcher
         seconds, left = devices.deadline_s or SHORTEST_DEADLINE_S, devices.repeats
@@ -51,7 +48,8 @@ class ReplyWait:
     async def _wait_one_deadline(self, seconds: float) -> bool:
         """Wait until the round may close or its deadline passes; return True if the run is over."""
         connections, dispatcher, cohort = self._connections, self._dispatcher, self._cohort
-        end, next_check = (now := time.monotonic()) + seconds, now + min(seconds, _MEASURE_S)
+        now = time.monotonic()
+        end, next_check = now + seconds, now + min(seconds, _MEASURE_S)
         while not self._may_close():
             if (now := time.monotonic()) >= next_check:
                 dispatcher.measure_progress()
@@ -59,7 +57,8 @@ class ReplyWait:
                     self._announce_late()
                     return False
                 if now - self._logged_at >= _LOG_S and (missing := sorted(cohort.missing)):
-                    self._logged_at, age = now, dispatcher.elapsed
+                    self._logged_at = now
+                    age = dispatcher.elapsed
                     connections.emit("long_round", round=cohort.round, seconds=age, devices=missing)
                 next_check = min(now + _MEASURE_S, end) if now < end else now + _MEASURE_S
                 continue
@@ -103,15 +102,12 @@ class ReplyWait:
 
 
 async def wait_for_devices(connections: Connections, max_connections: float) -> None:
-    """Wait for all devices, or until the quorum has been connected for one deadline.
-
-    Raises:
-        RoundError: The connection limit keeps the missing devices out, or the run was stopped.
-    """
-    roster, ready, present = connections.roster, connections.ready, connections.ready_devices
-    devices = roster.devices
-    now, deadline_s = time.monotonic, devices.deadline_s or SHORTEST_DEADLINE_S
-    had_quorum, end = False, now() + deadline_s
+    """Wait for all devices, or until the quorum has been connected for one deadline."""
+    roster, devices = connections.roster, connections.roster.devices
+    ready, present = connections.ready, connections.ready_devices
+    deadline_s = devices.deadline_s or SHORTEST_DEADLINE_S
+    had_quorum, end = False, time.monotonic() + deadline_s
+    # Not `absent_devices`, which would visit all devices at every join.
     while missing := devices.count - len(present) - len(set(roster.excluded) - present):
         has_quorum = len(present) >= (devices.quorum or devices.count)
         may_be_full = not has_quorum and len(ready) >= max_connections
@@ -122,17 +118,16 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
                 code="unavailable",
             )
         if has_quorum and not had_quorum:
-            end = now() + deadline_s
+            end = time.monotonic() + deadline_s
         had_quorum = has_quorum
-        if not await connections.wait_for_change(end - now()):
+        if not await connections.wait_for_change(end - time.monotonic()):
             if has_quorum:
                 return
             connections.emit("waiting", devices=connections.absent_devices)
-            end = now() + deadline_s
+            end = time.monotonic() + deadline_s
 
 
 async def wait_until_startable(connections: Connections, recorder: Recorder) -> None:
-    """Wait until enough devices are connected to start a round."""
     roster, next_event = connections.roster, -math.inf
     if not roster.can_start(connections.ready_devices):
         await recorder.record_all()  # the wait may be long

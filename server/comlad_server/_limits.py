@@ -1,10 +1,8 @@
-"""Limits that keep a device process from stalling the run or exhausting the server's memory.
-
-Times are in seconds, from any monotonic clock.
-"""
+"""Limits that keep a device process from stalling the run or exhausting the server's memory."""
 
 import math
 from collections.abc import Collection, Hashable, Iterable
+from typing import NamedTuple
 
 from comlad.engine import Devices
 from comlad.errors import MessageError, Status
@@ -30,6 +28,11 @@ class JoinRateLimit:
         return any(self._periods[device][1] > self._max_joins for device in devices)
 
 
+class _Suspension(NamedTuple):
+    end: float = -math.inf
+    seconds: float = 0.0
+
+
 class ExponentialBackoff:
     """Suspends devices or certificates, doubling the duration from `first_s` up to `longest_s`.
 
@@ -38,24 +41,23 @@ class ExponentialBackoff:
 
     def __init__(self, first_s: float, longest_s: float) -> None:
         self._first_s, self._longest_s = first_s, longest_s
-        self._last: dict[Hashable, tuple[float, float]] = {}  # the end and the duration
+        self._last: dict[Hashable, _Suspension] = {}
         self._pruned_at = -math.inf
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
-        """Suspend the keys that are not already suspended."""
         forgotten = now - self._longest_s
         if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
-            self._last = {key: last for key, last in self._last.items() if last[0] > forgotten}
+            self._last = {key: last for key, last in self._last.items() if last.end > forgotten}
             self._pruned_at = now
         for key in keys:
-            end, seconds = self._last.get(key, (-math.inf, 0.0))
-            if end <= now:
+            end, seconds = self._last.get(key, _Suspension())
+            if end <= now:  # a current suspension is not extended
                 seconds = min(2 * seconds, self._longest_s) if end > forgotten else self._first_s
-                self._last[key] = now + seconds, seconds
+                self._last[key] = _Suspension(now + seconds, seconds)
 
     def remaining(self, keys: Iterable[Hashable], now: float) -> float:
         """Seconds until the last suspension of these keys ends."""
-        return max([now, *(self._last[key][0] for key in keys if key in self._last)]) - now
+        return max([now, *(self._last[key].end for key in keys if key in self._last)]) - now
 
     def suspended(self, now: float) -> dict[Hashable, float]:
         """All keys that are suspended, with the seconds that remain."""
@@ -81,18 +83,17 @@ class StragglerPolicy:
         self._backoff.suspend(devices, now)
 
     def is_late(self, devices: Iterable[int], now: float) -> bool:
-        """Return True if one of these devices has missed a deadline recently."""
         return self._backoff.remaining(devices, now) > 0
 
     def awaited(self, connected: set[int], now: float) -> set[int]:
-        """The connected devices that a round opening now should wait for."""
         if not (seconds := self._backoff.suspended(now)):
             return connected
         late = sorted(connected & seconds.keys(), key=lambda device: (-seconds[device], device))
         participants, spare = self._devices.participants, self._devices.tolerated_per_round
         if self._devices.quorum is not None:
             spare = min(spare, participants - self._devices.quorum)
-        return connected.difference(late[: max(spare - (participants - len(connected)), 0)])
+        absent = participants - len(connected)
+        return connected.difference(late[: max(spare - absent, 0)])
 
 
 class RejectionBudget:
@@ -136,9 +137,6 @@ class ProgressTimer:
         self.expires_at = now + silence_s
 
     def advance(self, size: int, now: float, since: float | None = None) -> None:
-        """Credit `size` bytes that arrived by `now`.
-
-        With `since`, the time at which they began to arrive, they also revive an expired timer.
-        """
+        """Credit bytes that arrived between `since` and `now`; `since` revives an expired timer."""
         start = self.expires_at if since is None else max(self.expires_at, since)
         self.expires_at = min(start + size / self._min_rate, now + self._silence_s)

@@ -152,7 +152,6 @@ class Peers:
         self._revoked = newer
 
     def _update_revocations(self, directory: Path) -> None:
-        """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revoked
         try:
             self._read_revocations(directory)
@@ -186,8 +185,9 @@ class Peers:
         with suppress(ConfigError):  # the files are being replaced
             dates = expiry_dates(read_keys(directory))
         for identity, calls in self._calls.items():
-            if calls:
-                dates[identity.directory] = min(call.expires for call in calls)
+            for call in calls:  # a watcher may have a certificate for "server" too
+                name = identity.directory
+                dates[name] = min(call.expires, dates.get(name, math.inf))
         return dates
 
 

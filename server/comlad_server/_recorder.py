@@ -37,7 +37,6 @@ class Recorder:
         connections.send_checkpoints(checkpoints.rounds())
 
     async def complete(self) -> None:
-        """Let the hooks finish their work on the last closed round."""
         closed, self.closed = self.closed, None  # if a hook fails, the round is not recorded
         if closed is not None:
             for hook in self._connections.hooks:
@@ -49,7 +48,8 @@ class Recorder:
         await self.complete()
         if self.closed is None:
             return
-        (closed, reply_seconds, close_seconds), self.closed = self.closed, None
+        closed, reply_seconds, close_seconds = self.closed
+        self.closed = None
         is_evaluated = self._session.is_evaluated(closed)
         if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
             await self._finish_evaluation()
@@ -59,8 +59,7 @@ class Recorder:
         record = self._session.new_record(closed, reply_seconds + close_seconds)
         seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
-        claims = self._connections.claims
-        record, claims.mismatched = replace(record, phases=phases, unlike=claims.mismatched), {}
+        record = replace(record, phases=phases, unlike=self._connections.claims.take_mismatched())
         if self._evaluation is not None:
             self._waiting.append(record)
         elif not is_evaluated:
@@ -68,7 +67,7 @@ class Recorder:
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
             self._evaluation = asyncio.create_task(in_thread)
-            self._evaluation.add_done_callback(lambda _: self._connections.changed.set())
+            self._evaluation.add_done_callback(lambda _: self._connections.notify())
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
@@ -78,10 +77,7 @@ class Recorder:
         await self._finish_evaluation()
 
     async def poll(self) -> bool:
-        """Record a finished evaluation, which frees its model; return True if the run is over.
-
-        This happens during a round, so that a checkpoint is written while the devices compute.
-        """
+        """Record a finished evaluation while devices compute; return True if the run is over."""
         if self._evaluation is not None and self._evaluation.done():
             await self._finish_evaluation()
         return self._session.is_over
@@ -117,7 +113,7 @@ class Recorder:
     def _write(self, records: list[RoundRecord]) -> None:
         for complete in records:
             record = self._session.add(complete)
-            self._connections.traffic.unrecorded.pop(record.round)
+            self._connections.traffic.recorded(record.round)
             self._results.add_round(record)
             self._connections.observe({"event": "round", "record": record})
             if not self._session.is_resumable:
@@ -125,7 +121,6 @@ class Recorder:
         self._save_if_due()
 
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
-        """Start writing a checkpoint if one is due and none is being written."""
         if self._saving is not None and not self._saving.done():
             return
         results, connections = self._results, self._connections
