@@ -31,14 +31,13 @@ def main() -> None:
     for variant in study.variants():
         _, aggregator, attack = labels = tuple(variant.labels.values())
         ours = 100 * results.each("accuracy")[labels]
-        theirs = [100 * _accuracy(variant.tables, aggregator, attack, seed) for seed in study.seeds]
+        theirs = [100 * _byzfl_accuracy(variant.tables, aggregator, attack, i) for i in study.seeds]
         cells = [f"{np.mean(x):.1f} ± {sem(x):.1f}" for x in (theirs, ours, ours - theirs)]
         rows.append([*labels, *cells])
     print(Table([*study.axes, "ByzFL", "comlad", "difference"], rows, 3).to_markdown())
 
 
-def _accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
-    """ByzFL's final test accuracy."""
+def _byzfl_accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
     experiment = read_experiment(tables)
     f, data = experiment.devices.byzantine_count, experiment.problem.load(1, seed)
     import_module("byzfl.utils.misc").set_random_seed(seed)

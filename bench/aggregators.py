@@ -1,6 +1,7 @@
 """The speed of every aggregator and pre-aggregator, compared with ByzFL's numpy versions."""
 
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -46,7 +47,8 @@ _OVERWRITE = {"Clipping", "ARC"}
 
 def measure() -> Rows:
     vectors = np.random.default_rng(0).standard_normal((_COUNT, _DIMENSION))
-    classes = {name: each for module in load_byzfl() for name, each in vars(module).items()}
+    modules = load_byzfl() if find_spec("byzfl") else ()
+    classes = {name: each for module in modules for name, each in vars(module).items()}
     threadpool_limits(1)
 
     def ours(aggregator: Any) -> None:
@@ -61,7 +63,7 @@ def measure() -> Rows:
         kind, *settings = label.replace(" ", "").split(",")
         family = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
         functions = [partial(ours, family.read(with_assignments({"kind": kind}, settings)))]
-        if equivalent:
+        if equivalent and classes:
             functions.append(partial(theirs, *equivalent))
         own, *others = median_seconds(functions, 7)
         yield label.replace(kind, f"`{kind}`"), 1e3 * own, others[0] / own if others else ""

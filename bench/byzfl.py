@@ -11,7 +11,7 @@ def load_byzfl() -> tuple[Any, Any]:
     """Import ByzFL's aggregator modules without its `__init__`, which needs torchvision."""
     spec = find_spec("byzfl")
     if spec is None:
-        raise ImportError("byzfl is not installed: pip install --group byzfl")
+        raise ModuleNotFoundError("byzfl is not installed: pip install --group byzfl")
     package = ModuleSpec("byzfl", None, is_package=True)
     package.submodule_search_locations = spec.submodule_search_locations
     sys.modules["byzfl"] = module_from_spec(package)

@@ -25,7 +25,6 @@ _WINDOW = (2**30).to_bytes(4)  # so large that it never needs an update
 
 
 def measure() -> Rows:
-    """Measure a small and a large model, and as many devices as the system allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files := min(files, 2**15), files))
     times = (f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return"))

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -64,8 +65,9 @@ def measure_privacy() -> Rows:
         "simulated, in one process": [each / _PRIVATE["rounds"] for each in in_process],
         "protected, over gRPC": [*map(_round_over_grpc, sides)],
     }
-    with threadpool_limits(1):
-        seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
+    if find_spec("torch"):
+        with threadpool_limits(1):
+            seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
     yield "", "ms without", "ms with", "ratio"
     for name, (bare, private) in seconds.items():
         yield name, 1e3 * bare, 1e3 * private, private / bare
@@ -75,7 +77,8 @@ def _round_over_grpc(tables: dict[str, Any]) -> float:
     """Return the seconds per round with local data on the devices."""
     # The ledgers must be on disk, and /tmp may be in memory.
     with TemporaryDirectory(dir=".") as name:
-        split_data("digits", _DEVICES, [], directory := Path(name).absolute())
+        directory = Path(name).absolute()
+        split_data("digits", _DEVICES, [], directory)
         (test,) = directory.glob("held-out.*")
         problem = tables["problem"] | {"data": "devices", "test": str(test), "standardize": False}
         with serving(tables | {"problem": problem}, f"--out={directory}/out") as server:

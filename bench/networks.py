@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from statistics import mean
 from typing import Any
 
@@ -44,17 +45,20 @@ def measure() -> Rows:
     images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
     labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
     batches = list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))
-    loops = *_gradient_loops(batches), *_byzfl_loops(batches)
-    functions = [lambda: simulation.record(simulation.run_round()), *loops]
+    gradients = _gradient_loops(batches)
+    byzfl = _byzfl_loops(batches) if find_spec("byzfl") else []
+    functions = [lambda: simulation.record(simulation.run_round()), *gradients, *byzfl]
     with threadpool_limits(1):
         in_process, *others = median_seconds(functions, _EXPERIMENT["rounds"], time.perf_counter)
     run(_EXPERIMENT, server=(server := WatchedServer()))
+    baseline = min(others[: len(gradients)])
     times = {
-        "baseline: gradients alone": (baseline := min(others[:2])),
+        "baseline: gradients alone": baseline,
         "comlad, one process": in_process,
         f"comlad, {_DEVICES} device processes": mean(server.round_seconds[_WARMUP:]),
-        "ByzFL": min(others[2:]),
     }
+    if byzfl:
+        times["ByzFL"] = min(others[len(gradients) :])
     yield "", "ms per round", "time / baseline"
     for name, seconds in times.items():
         yield name, 1e3 * seconds, seconds / baseline

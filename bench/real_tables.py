@@ -68,7 +68,8 @@ def compare(rows: Any, label: str, kind: str, seed: int) -> Iterator[dict[str, A
         split_data("table.csv", HONEST, keys, Path(), overwrite=True)
         shutil.copy("device-0.csv", f"device-{HONEST}.csv")
         problem: dict[str, Any] = {"kind": kind, "label": label, "data": "table.csv"}
-        if data := None if setting == "one file" else "device-{device}.csv":
+        data = None if setting == "one file" else "device-{device}.csv"
+        if data is not None:
             problem |= {"data": "devices", "test": "held-out.csv"}
             if kind != RIDGE:
                 problem["classes"] = sorted(set(rows[label].tolist()))

@@ -59,7 +59,8 @@ def measure_large_models() -> Rows:
         yield label, devices, dimension, seconds, bare, server.peak_memory / 1e6
 
 
-def measure_memory(dimension: int = 10**8) -> Rows:
+def measure_memory() -> Rows:
+    dimension = 10**8
     if psutil.virtual_memory().available < 110 * dimension:
         raise MemoryError("requires 11 GB of free memory")
     kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
@@ -76,7 +77,8 @@ def measure_memory(dimension: int = 10**8) -> Rows:
             ("dense", {}, ()),
             ("dense, `--spool`", {}, ("--spool", spool)),
         ):
-            run(tables | method, 4, server := WatchedServer(), ("--checkpoint-every=0", *options))
+            server = WatchedServer()
+            run(tables | method, 4, server, ("--checkpoint-every=0", *options))
             yield label, server.round_seconds[-1], server.peak_memory / 1e6
 
 

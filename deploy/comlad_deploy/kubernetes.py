@@ -26,14 +26,12 @@ logger = logging.getLogger(__name__)
 
 # A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
 _MAX_DEVICES, _MAX_BYTES = 1000, 10**6
-_VOLUME = "/data"  # the mount point of this claim
+_VOLUME = "/data"  # the mount point of `_CLAIM`
 _CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", "readOnly": True}}
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """An experiment and the settings for running it in a Kubernetes cluster."""
-
     experiment: Experiment
     namespace: str = "comlad"
     image: str | None = None
@@ -132,28 +130,22 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
 
 
 class _PodFiles:
-    """The files that an experiment refers to, with their paths rewritten for the pods.
-
-    Attributes:
-        copied: The contents of each file in the ConfigMap, including experiment.toml, by name.
-        on_volume: The paths of the files on the data volume, relative to `_VOLUME`.
-        command: The command of the training script; empty if there is none.
-        code: The names of the files that honest devices get: Python files and the script's files.
-    """
+    """The files that an experiment refers to, with their paths rewritten for the pods."""
 
     def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
-        self.copied: dict[str, bytes] = {}
-        self.on_volume: set[str] = set()
+        self.copied: dict[str, bytes] = {}  # the ConfigMap, by file name
+        self.on_volume: set[str] = set()  # relative to `_VOLUME`
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
-        self.command = list(experiment.devices.command or ())
+        self.command = list(experiment.devices.command or ())  # of the training script
         added = [self._copy(path) for path in extra]
         for position, word in enumerate(self.command):
             path = Path(experiment.devices.directory or "", word)
             if not os.path.isabs(word) and os.path.isfile(path):  # otherwise it is in the image
                 self.command[position] = self._copy(path)
         of_script = {*added, *self.command} if self.command else set()
+        # The files that honest devices get.
         self.code = {x for x in self.copied if x.endswith(".py") or f"./{x}" in of_script}
 
     def mounts(self) -> list[object]:

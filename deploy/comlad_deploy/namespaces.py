@@ -27,7 +27,7 @@ _RESTRICTIONS = {
 _SYSCTLS = Path("/proc/sys")
 
 # IPv6 is disabled because neighbor discovery would add to the byte counts. `cat` keeps the
-# namespace alive. SIGTERM lets a server write its results.
+# namespace alive until its input closes. SIGTERM lets a server write its results.
 _HOLDER_SCRIPT = """
 echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6
 echo ready

@@ -160,7 +160,8 @@ class _Cluster:
     async def start_device(self, index: int, device: _DeviceCommand, port: str) -> None:
         host = "127.0.0.1" if self._network is None else self._network.server_host(index)
         command = [*device.arguments, *([f"--server={host}:{port}"] if device.program else [])]
-        command = command if self._network is None else self._network.on_device(index, command)
+        if self._network is not None:
+            command = self._network.on_device(index, command)
         variables = {"COMLAD_SERVER": f"{host}:{port}", "no_grpc_proxy": host}  # it is local
         variables["COMLAD_CACHE"] = "none"  # so that every run has the same setup bytes
         if not device.program:
@@ -271,8 +272,9 @@ class _Cluster:
             return None if self._failures.tolerates(device.ids[0], reason) else reason
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
-        reason = reason or f"{_name(device.ids)} exited before the run started"
-        return None if excluded.issuperset(device.ids) else reason
+        if excluded.issuperset(device.ids):
+            return None
+        return reason or f"{_name(device.ids)} exited before the run started"
 
 
 def _name(ids: Sequence[int]) -> str:
@@ -303,10 +305,12 @@ async def _failure(name: str, program: str, process: _Process, has_script: bool)
             if line := (await process.stderr.readline()).decode(errors="replace").rstrip():
                 if last:
                     print(last, file=sys.stderr)
-                # Log lines and a script's output are never the reason, so they are not held back.
-                is_log, last = _PROGRESS_LINE.match(line), line
-                if is_log or (has_script and not line.startswith(f"{program}: ")):
-                    print(f"{name}: {line}" if is_log else line, file=sys.stderr)
+                last = line
+                if _PROGRESS_LINE.match(line):  # never the reason, so it need not be held back
+                    print(f"{name}: {line}", file=sys.stderr)
+                    last = ""
+                elif has_script and not line.startswith(f"{program}: "):  # the script's output
+                    print(line, file=sys.stderr)
                     last = ""
     if (status := await process.wait()) == 0:
         if last:
@@ -352,7 +356,8 @@ def _device_commands(
     if not isinstance(attack := experiment.attack, ExternalAttack):
         file = f"--experiment={directory.absolute() / 'experiment.toml'}"
         return commands + [command("comlad-byzantine", ids, file) for ids in byzantine]
-    is_found = shutil.which((words := list(attack.command))[0]) is not None
+    words = list(attack.command)
+    is_found = shutil.which(words[0]) is not None
     require(is_found, "[attack] command", words, "must start with an executable program")
     if fleet and any(fleet.computers[i].seconds for (i,) in byzantine):
         logger.warning("[network] compute_s does not slow down the [attack] command")
@@ -377,20 +382,27 @@ def module_command(module: str, *options: str) -> list[str]:
 
 
 async def _start(command: list[str], stdout: int, cwd: str | None, **variables: str) -> _Process:
-    options: dict[str, Any] = {"stdin": DEVNULL, "stdout": stdout, "stderr": PIPE, "cwd": cwd}
-    options["env"] = process_environment() | variables
-    # In a new session, Ctrl-C reaches only this process, which stops the others.
-    return await asyncio.create_subprocess_exec(*command, start_new_session=True, **options)
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=DEVNULL,
+        stdout=stdout,
+        stderr=PIPE,
+        cwd=cwd,
+        env=process_environment() | variables,
+        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
+    )
 
 
 async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
     """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
     running = {asyncio.create_task(p.wait()): p for p in processes if p.returncode is None}
-    for number, patience_s in (first, _GRACE_S), (signal.SIGKILL, None):
-        if waits := [wait for wait in running if not wait.done()]:
-            for wait in waits:
-                _signal(running[wait], number)
-            await asyncio.wait(waits, timeout=patience_s)
+    for process in running.values():
+        _signal(process, first)
+    if running:
+        _, late = await asyncio.wait(running, timeout=_GRACE_S)
+        for wait in late:
+            _signal(running[wait], signal.SIGKILL)
+        await asyncio.wait(running)
 
 
 def _signal(process: _Process, number: signal.Signals) -> None:

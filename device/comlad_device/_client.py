@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -64,8 +63,7 @@ from comlad_device.script import ScriptProcess
 
 logger = logging.getLogger(__name__)
 
-# The time for which a process that has the final model tries to reach the server again.
-_CONFIRM_S = 30.0
+_CONFIRM_S = 30.0  # how long a process that has the final model tries to reach the server again
 
 
 class _Joined(NamedTuple):
@@ -83,22 +81,13 @@ class _UnknownStateError(Exception):
 
 @dataclass
 class Client:
-    """Computes and sends the replies of the devices in one process until the run ends.
-
-    Most arguments are the options of comlad-device.
-
-    Args:
-        attack: The attack of the Byzantine devices; None if all devices are honest.
-        secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
-            round. Without it, all devices of this process always attack.
-        state: The value of --state; see `open_state_files`.
-        final: Asks for the final model, which the local update's `evaluator` then receives.
-        script: The training script that computes the device's updates; it gets the final model.
-    """
+    """Computes and sends the replies of the devices in one process until the run ends."""
 
     server: str
     devices: tuple[int, ...] = ()
     attack: Attack | None = None
+    # Tells an omniscient attacker about the other devices, and who is Byzantine in each round.
+    # Without it, all devices of this process always attack.
     secrets: Secrets | None = None
     attack_options: AttackOptions | None = None
     keys: Path | None = None
@@ -107,13 +96,13 @@ class Client:
     code: tuple[Path, ...] = ()
     data: str | None = None
     reports: bool = False
-    state: Path | Literal["auto"] | None = None
+    state: Path | Literal["auto"] | None = None  # see `open_state_files`
     ledger: Ledger | None = None
     simulates_privacy: bool = False
     datasets: Datasets = field(default_factory=Datasets)
     slowdown: Slowdown = field(default_factory=Slowdown)
-    final: FinalModel | None = None
-    script: ScriptProcess | None = None
+    final: FinalModel | None = None  # asks for the final model
+    script: ScriptProcess | None = None  # computes the updates, and gets the final model
     # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
@@ -170,7 +159,7 @@ class Client:
                         reason = f"{error.code().name}: {error.details()}"
                         raise ServerRefusedError(reason) from error
                     if self.final is not None and self.final.rounds is not None:
-                        connector.connect_timeout_s = min(self.connect_timeout_s or inf, _CONFIRM_S)
+                        connector.limit_wait(_CONFIRM_S)
                     hint = " (stop the other process, or wait if its host is down)" * is_taken
                     connector.failed(f"{error.details()}{hint}", kind=error.code())
                 except (_UnknownStateError, ModelMismatchError) as error:
@@ -179,7 +168,6 @@ class Client:
                     raise ServerRefusedError(f"invalid message: {error}") from error
 
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
-        """Join the run on a new stream, reply to its rounds, and return their number."""
         async with TrainStream(channel) as stream:
             join = encode_join(self.devices, self._process_key, wants_model=self.final is not None)
             await stream.write([join])
@@ -197,7 +185,6 @@ class Client:
             return await self._reply_to_rounds(stream, self._joined)
 
     async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
-        """Handle the server's messages until the run is over, and return its number of rounds."""
         decoder, download = joined.decoder, None
         while True:
             if self._assignment is not None:

@@ -140,10 +140,7 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
 
 
 def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
-    """The first byte that the server sends after the handshake; b"" if it closes the connection.
-
-    In TLS 1.3, the client's handshake completes before the server checks the client's certificate.
-    """
+    # In TLS 1.3, the handshake completes before the server checks the client's certificate.
     with connect() as plain, context.wrap_socket(plain, server_hostname=SERVER_NAME) as secure:
         return secure.recv(1)
 

@@ -28,7 +28,8 @@ class FinalModel:
     """
 
     def __init__(self, directory: Path | None = None) -> None:
-        self.directory, self._report = directory, b""
+        self.directory = directory
+        self._report = b""
         self.rounds: int | None = None  # of the run; None until the model has been received
         self._download = Datasets(what="final model")  # survives a reconnection
         if directory is None:
@@ -65,8 +66,9 @@ class FinalModel:
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         model, buffers, description = decode_final_model(arrays, local.objective)
         if (directory := self.directory) is not None:
-            contents = welcome.problem, local.objective, model, buffers
-            write_model_directory(directory, *contents, description=description)
+            write_model_directory(
+                directory, welcome.problem, local.objective, model, buffers, description=description
+            )
             logger.info("saved the final model in %s", directory)
         evaluator, ids = local.evaluator, welcome.devices
         metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []

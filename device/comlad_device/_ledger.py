@@ -38,7 +38,7 @@ class Entry(Validated):
     started: str  # the UTC time at which the devices first joined
     noise: PositiveFloat  # the noise multiplier σ
     clip: float  # the clipping norm C
-    records: int  # their number m, summed over the devices of the process
+    records: int  # the number of records m, summed over the devices of the process
     rounds: NonNegativeInt = 0  # the number of noisy sums that each record has contributed to
     finished: bool = False  # the server has ended the run; until then, devices may rejoin it
 
@@ -77,10 +77,13 @@ class Ledger:
                 raise self._error("is in use by a different process", "unavailable") from error
             self._entries = self._read()
             sync_directory(path.resolve().parent)
-            self.close = on_error.pop_all().close
+            self._open_files = on_error.pop_all()
         if not self._entries:  # a mistyped or relative path would silently reset the budget
             message = "%s is a new ledger; make sure that this data does not already have one"
             logger.warning(message, path.absolute())
+
+    def close(self) -> None:
+        self._open_files.close()
 
     def settle(self) -> None:
         """Release the unused reserved rounds, if the file is writable."""
@@ -118,9 +121,11 @@ class Ledger:
         assert self._current is not None
         run = self._entries[self._current]
         if self._spent + 1 / run.noise**2 > self._budget:
-            message = f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
-            message += f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}"
-            raise ConfigError(message, key="--max-epsilon")
+            raise ConfigError(
+                f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
+                f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}",
+                key="--max-epsilon",
+            )
         run = replace(run, rounds=run.rounds + 1)
         if self._ahead:
             self._check_file()

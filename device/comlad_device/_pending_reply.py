@@ -43,16 +43,12 @@ class PendingReply:
 
     @property
     def plan_id(self) -> int | None:
-        """The plan that the reply belongs to; None if there is no reply."""
         return None if self._reply is None else self._reply[0].plan_id
 
     def start(
         self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
     ) -> None:
-        """Start computing a reply. The previous one must have been discarded.
-
-        `may_block` means that the computation may take much longer than the previous one.
-        """
+        """Start a reply after `discard`. If it `may_block`, it always runs in a thread."""
         loop, is_full = asyncio.get_running_loop(), assignment.full_round
         in_thread = may_block or self._seconds.get(is_full, math.inf) > _LONG_COMPUTATION_S
 

@@ -140,7 +140,7 @@ class _ProtectedMechanism:
 class _WithoutRecords(Objective):
     """The objective of a protected group: code that bypasses the mechanism fails."""
 
-    dimension = 0
+    dimension = 0  # replaces the read-only property of `Objective`
 
     def __init__(self, objective: Objective) -> None:
         self.dtype, self.dimension = objective.dtype, objective.dimension

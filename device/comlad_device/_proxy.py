@@ -50,10 +50,11 @@ class Proxy:
         if not (match := re.match(rb"HTTP/1\.\d (\d{3}[ -~]{0,80})", response)):
             raise ConnectionError("the response is not from an HTTP proxy")
         status = match[1].decode()
+        if status.startswith(("401", "407")):
+            form = f"http://USER:PASSWORD@{self.address}"
+            raise ConnectionError(f"the proxy responded with {status}; set {self.variable}={form}")
         if not status.startswith("2"):
-            fix = f"; set {self.variable}=http://USER:PASSWORD@{self.address}"
-            needs_login = status.startswith(("401", "407"))
-            raise ConnectionError(f"the proxy responded with {status}{fix if needs_login else ''}")
+            raise ConnectionError(f"the proxy responded with {status}")
 
 
 def proxy_for(server: str) -> Proxy | None:

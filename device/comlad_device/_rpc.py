@@ -24,8 +24,7 @@ logger = logging.getLogger(__name__)
 _Call = grpc.aio.StreamStreamCall[bytes, bytes]
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 
-# How long to wait for the server's status after a write has failed.
-_STATUS_POLLS, _STATUS_POLL_S = 50, 0.01
+_STATUS_POLLS, _STATUS_POLL_S = 50, 0.01  # the wait for the server's status after a failed write
 _LOG_INTERVAL_S = 10.0
 
 
@@ -146,10 +145,7 @@ async def _fetch(
 
 
 class TransferLog:
-    """Logs the amount, rate and time left of a transfer about every 10 s; a short one is silent.
-
-    The transfer has `total` bytes, and continues from the offset `done`.
-    """
+    """Logs the progress of a transfer of `total` bytes every 10 s, from the offset `done` on."""
 
     def __init__(
         self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic

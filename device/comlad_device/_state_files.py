@@ -27,8 +27,7 @@ from comlad.wire import Welcome
 logger = logging.getLogger(__name__)
 
 _INDEX = "history.json"
-# Each mapped file counts against the limit of open files.
-_MAPPED_BYTES = 2**22
+_MAPPED_BYTES = 2**22  # each mapped file counts against the limit of open files
 _NOT_SAVED = (
     "cannot save the devices' state (%s), so a restart would lose it; "
     "pass a writable directory with --state"
@@ -64,7 +63,7 @@ class StateFiles:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
         self.directory.mkdir(0o700, parents=True, exist_ok=True)  # states can leak private data
         try:
-            self.close = lock(self.directory).close
+            self._lock = lock(self.directory)
         except BlockingIOError as error:
             message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error
@@ -93,8 +92,8 @@ class StateFiles:
             for device, state in after.items():
                 if state is not before.get(device):
                     simulated = state.simulated and written(state.simulated)
-                    own = written(state.estimator), written(state.attack)
-                    states[device] = DeviceState(*own, simulated)
+                    estimator, attack = written(state.estimator), written(state.attack)
+                    states[device] = DeviceState(estimator, attack, simulated)
         return states
 
     def save(self, history: StateHistory) -> None:
@@ -127,6 +126,9 @@ class StateFiles:
 
     def delete(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
+
+    def close(self) -> None:
+        self._lock.close()
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run Byzantine devices. See `run_program` for the exit statuses."""
     run_program("comlad-byzantine", _parser().parse_args(arguments), _client)
 
 
@@ -59,13 +58,17 @@ def _attack(options: argparse.Namespace) -> tuple[Attack, AttackOptions, Secrets
 
 def _parser() -> argparse.ArgumentParser:
     parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defense.")
-    text = "the server's experiment file, which defines the attack and who attacks in each "
-    text += "round; required for omniscient attacks such as alie, and for backdoors"
+    text = (
+        "the server's experiment file, which defines the attack and who attacks in each "
+        "round; required for omniscient attacks such as alie, and for backdoors"
+    )
     parser.add_argument("--experiment", type=Path, metavar="FILE", help=text)
     text = "the attack (default: as in --experiment): FILE.py:CLASS, or one of "
     parser.add_argument("--attack", metavar="KIND", help=text + ", ".join(ATTACKS.kinds()))
-    text = "set an attack parameter; may be repeated. With --experiment, pass the server's "
-    text += "--set TABLE.KEY=VALUE options here too"
+    text = (
+        "set an attack parameter; may be repeated. With --experiment, pass the server's "
+        "--set TABLE.KEY=VALUE options here too"
+    )
     parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help=text)
     return parser
 

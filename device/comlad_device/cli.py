@@ -48,17 +48,20 @@ logger = logging.getLogger(__name__)
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run honest devices. See `run_program` for the exit statuses."""
     description = "Run one or more honest devices. The server sends them the experiment."
     parser = device_parser("comlad-device", description)
-    text = "hold out part of --data (20%% unless the experiment sets held_out), and send the "
-    text += "server the sample counts and the held-out metrics"
+    text = (
+        "hold out part of --data (20%% unless the experiment sets held_out), and send the "
+        "server the sample counts and the held-out metrics"
+    )
     parser.add_argument("--report", action="store_true", help=text)
     text = "download the final model, and save it in this directory as the server does"
     parser.add_argument("--save", type=Path, metavar="DIR", help=text)
     add = parser.add_argument_group("differential privacy").add_argument
-    text = "join only runs with [privacy], add secret noise, and record the spent budget in this "
-    text += "file; always use the same file for the same data"
+    text = (
+        "join only runs with [privacy], add secret noise, and record the spent budget in this "
+        "file; always use the same file for the same data"
+    )
     add("--ledger", type=Path, metavar="FILE", help=text)
     text = "total privacy budget for all runs in --ledger; the device stops before exceeding it"
     add("--max-epsilon", type=float, metavar="E", help=text)
@@ -106,17 +109,25 @@ def device_parser(program: str, description: str) -> ArgumentParser:
     add("--keys", type=Path, metavar="DIR", help=f"{text} (default: $COMLAD_KEYS)")
     text = "connect to a remote server without TLS (default: if $COMLAD_INSECURE is 1)"
     add("--insecure", action="store_true", help=text)
-    text = 'local data for experiments with data = "devices": a file, a directory or '
-    text += "FILE.py:FUNCTION; {device} is replaced by each device's ID"
+    text = (
+        'local data for experiments with data = "devices": a file, a directory or '
+        "FILE.py:FUNCTION; {device} is replaced by each device's ID"
+    )
     add("--data", metavar="DATA", help=text)
-    text = "directory with the Python files and models that the experiment refers to; each file "
-    text += "must be identical to the server's copy; may be repeated"
+    text = (
+        "directory with the Python files and models that the experiment refers to; each file "
+        "must be identical to the server's copy; may be repeated"
+    )
     add("--code", type=Path, action="append", default=[], metavar="DIR", help=text)
-    text = "directory for saving device state across restarts, or 'none'; by default, runs "
-    text += "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end"
+    text = (
+        "directory for saving device state across restarts, or 'none'; by default, runs "
+        "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end"
+    )
     add("--state", metavar="DIR", help=text)
-    text = "directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
-    text += "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)"
+    text = (
+        "directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
+        "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)"
+    )
     add("--cache", default=os.environ.get("COMLAD_CACHE"), metavar="DIR", help=text)
     text = "exit if the server is unreachable for this long (default: keep trying)"
     add("--connect-timeout", type=float, metavar="SECONDS", help=text)
@@ -141,8 +152,12 @@ def honest_client(options: Namespace) -> "Client":
         raise ConfigError(message, key="--server", code="missing")
     check_address("--server", options.server)
     check_keepalive(options.keepalive, options.max_outage_s)
-    pings = {"keepalive_s": options.keepalive, "max_outage_s": options.max_outage_s}
-    congestion = CongestionControl(options.congestion)
+    connector = partial(
+        Connector,
+        keepalive_s=options.keepalive,
+        max_outage_s=options.max_outage_s,
+        congestion=CongestionControl(options.congestion),
+    )
     if (timeout := options.connect_timeout) is not None:
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
     devices = () if options.device is None else parse_ids("--device", options.device)
@@ -155,7 +170,7 @@ def honest_client(options: Namespace) -> "Client":
         devices,
         keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
         connect_timeout_s=options.connect_timeout,
-        connector=partial(Connector, **pings, congestion=congestion),
+        connector=connector,
         code=tuple(options.code),
         data=options.data,
         state=_directory(options.state),

@@ -109,6 +109,10 @@ class Connector:
             self._was_admitted = self._is_admitted = True
             self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
 
+    def limit_wait(self, seconds: float) -> None:
+        """Give up on an unreachable server after at most this long from now on."""
+        self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
+
     def failed(self, reason: str, kind: object = None) -> None:
         """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
         if is_error_page(reason):
@@ -142,7 +146,6 @@ class Connector:
             was_unexplained = failure is None
 
     async def _attempt(self, keys: Keys | None) -> grpc.aio.Channel | None:
-        """Make one connection attempt; return None if it fails."""
         target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
         if keys is None:
             channel = grpc.aio.insecure_channel(target, self._options)
@@ -198,7 +201,7 @@ class Connector:
                 self._previous["previous_acknowledged"] = info.acknowledged
 
     async def _report_retransmissions(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
-        """Only this host's kernel knows how much of the uplink was lost."""
+        # Only this host's kernel knows how much of the uplink was lost.
         request, reported = pb.ReportRetransmissionsRequest, pb.ReportRetransmissionsRequest()
         report: Any = channel.unary_unary(_REPORT, request.SerializeToString)
         while tcp.is_remote:
@@ -211,6 +214,8 @@ class Connector:
 
 def is_transient(error: grpc.aio.AioRpcError) -> bool:
     """Return True if a failed call may succeed on a new connection."""
-    # INTERNAL means that a proxy has reset the stream.
-    is_broken = error.code().name in ("UNAVAILABLE", "CANCELLED", "INTERNAL")
-    return is_broken or is_error_page(str(error.details()))
+    return is_error_page(str(error.details())) or error.code() in (
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.INTERNAL,  # a proxy has reset the stream
+    )

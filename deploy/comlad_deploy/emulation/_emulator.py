@@ -34,7 +34,6 @@ class Emulator:
         return command_in(self.devices[index], command)
 
     def server_host(self, index: int) -> str:
-        """The server's address on the link of a device process."""
         return str(_FIRST_ADDRESS + 4 * index + 1)
 
     def start_clock(self) -> None:

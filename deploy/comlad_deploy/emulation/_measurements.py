@@ -18,8 +18,7 @@ _TCP, _SYN = 6, 0x02
 # Smaller packets are acknowledgements, or HTTP/2 pings and window updates.
 _MIN_DATA_PACKET = 180
 _MIN_MESSAGE_BYTES = 256
-# The run is flagged if the relay may have caused more than this share of its time.
-_MAX_LATE_SHARE = 0.05
+_MAX_LATE_SHARE = 0.05  # a run is flagged if the relay may have caused more of its time
 
 
 @dataclass(slots=True)

@@ -37,8 +37,6 @@ _TOLERANCE_S, _TOLERANCE_OF_RTT = 0.002, 0.05
 
 
 class _Queue:
-    """The state of a channel: the packets that wait for it."""
-
     def __init__(self, channel: Channel, seed: str) -> None:
         self._channel, self._random = channel, Random(seed).random
         self._current, self._epoch = replace(channel, outages=()), time.monotonic()
@@ -78,8 +76,6 @@ class _Path:
 
 
 class Relay:
-    """Carries packets between the two interfaces of each link."""
-
     def __init__(self, links: Sequence[Link], server: Link, seed: int) -> None:
         self._poller = select.epoll()  # first, because select() needs a descriptor below 1024
         # The queues of the server's link are shared. An unlimited one is skipped.
@@ -136,9 +132,13 @@ class Relay:
         for path in self._paths.values():  # reading the statistics resets them
             statistics = path.source.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
             self._overruns += struct.unpack("II", statistics)[1]
-        up, down = ([paths[i].counters for paths in self._links] for i in (0, 1))
-        seconds = [path.timer.means() for path, _ in self._links]
-        return Measurements(up, down, seconds, self._late_s, self._overruns)
+        return Measurements(
+            up=[up.counters for up, _ in self._links],
+            down=[down.counters for _, down in self._links],
+            seconds=[up.timer.means() for up, _ in self._links],
+            late_s=self._late_s,
+            overruns=self._overruns,
+        )
 
     def _read(self, path: _Path) -> None:
         offset = time.monotonic() - time.time()  # timestamps use the wall clock

@@ -36,10 +36,8 @@ _AUTHORITY_DAYS = 5 * 365
 
 
 class IssuedKey(NamedTuple):
-    """A private key and its certificate, in a directory to be copied to one host."""
-
     identity: PeerIdentity
-    directory: Path
+    directory: Path  # to be copied to one host
     expires: datetime
     new: bool  # False if the key already existed
 
@@ -200,8 +198,12 @@ def _parse_members(members: str) -> set[PeerIdentity]:
 def list_revoked_keys(directory: Path) -> list[RevokedKey]:
     """List the revoked keys that have not expired yet, oldest revocation first."""
     dates = revocations(directory, datetime.now(UTC))
-    found = {c.serial_number: c for c in valid(issued(directory), ()) if c.serial_number in dates}
-    keys = (RevokedKey(identity_of(c), dates[n], c.not_valid_after_utc) for n, c in found.items())
+    unexpired = {each.serial_number: each for each in valid(issued(directory), revoked=())}
+    keys = [
+        RevokedKey(identity_of(each), dates[number], each.not_valid_after_utc)
+        for number, each in unexpired.items()
+        if number in dates
+    ]
     return sorted(keys, key=lambda key: key.since)
 
 

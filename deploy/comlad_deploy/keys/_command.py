@@ -74,7 +74,6 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
 def _describe(
     directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]
 ) -> Iterator[str]:
-    """The lines that list the issued and revoked keys, and tell the user which files to copy."""
     width = max((len(str(key.directory)) for key in keys), default=0)
     for key in keys:
         status = f"valid until {key.expires:%Y-%m-%d}"

@@ -78,7 +78,8 @@ def sign_request(
 
 def install_certificate(directory: Path, file: Path, expected: str | None) -> x509.Certificate:
     """Check and install the output of `sign_request`; `expected` is the CA's fingerprint."""
-    data, ca_file, key_file = read_file(file), directory / "ca.pem", directory / "key.pem"
+    data = read_file(file)
+    ca_file, key_file = directory / "ca.pem", directory / "key.pem"
     try:
         certificate, ca = x509.load_pem_x509_certificates(data)
         for each in (certificate, ca):

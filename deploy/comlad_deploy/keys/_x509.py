@@ -16,8 +16,7 @@ from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
 from comlad.errors import ConfigError
 from comlad_server.certificates import SERIAL_RANDOM_BITS, RevocationList
 
-# Backdating lets hosts whose clock is slightly behind accept a new certificate.
-_BACKDATED = timedelta(hours=1)
+_BACKDATED = timedelta(hours=1)  # so that hosts whose clock is behind accept a new certificate
 
 PublicKey = CertificatePublicKeyTypes
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey

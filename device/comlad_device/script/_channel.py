@@ -36,10 +36,10 @@ class Message(NamedTuple):
 
 
 class Channel:
-    """One end of the channel. Both methods raise OSError or EOFError once it is closed."""
+    """One end of the channel. Sending and receiving raise OSError or EOFError once it is closed."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection, self.close = connection, connection.close
+        self._connection = connection
 
     @classmethod
     def connect(cls, invitation: str) -> "Channel":
@@ -63,6 +63,9 @@ class Channel:
             for start in range(0, vector.nbytes, _PIECE_BYTES):
                 self._connection.recv_bytes_into(vector.view(np.uint8).data, start)
         return Message(event, fields, vectors)
+
+    def close(self) -> None:
+        self._connection.close()
 
 
 def listen() -> tuple[Listener, str]:

@@ -28,14 +28,10 @@ class ScriptError(ComladError):
 class ScriptProcess:
     """Implements the `Script` of the local update stage with a process that calls `comlad.join`.
 
-    Args:
-        command: The script's command line. If it is empty, the script is the parent of this
-            process, and reads the invitation to the channel from its standard output.
-        variables: Additions to the script's environment.
-        options: Further arguments of `subprocess.Popen`.
+    `variables` extend its environment, and `options` go to `Popen`. Without a `command`, the script
+    is the parent of this process, and reads the invitation from its standard output.
 
-    Raises:
-        ConfigError: The command cannot be started.
+    Raises ConfigError if the command cannot be started.
     """
 
     def __init__(

@@ -62,9 +62,13 @@ def join(
             `Round.send` raise this too.
     """
     patterns = [keep_local] if isinstance(keep_local, str) else [*keep_local]
-    options = {"server": server, "insecure": insecure, "connect_timeout": connect_timeout}
-    options["device"] = None if device is None else str(device)
-    options["keys"] = None if keys is None else os.path.abspath(keys)
+    options = {
+        "server": server,
+        "device": None if device is None else str(device),
+        "keys": None if keys is None else os.path.abspath(keys),
+        "insecure": insecure,
+        "connect_timeout": connect_timeout,
+    }
     return Run(model, patterns, options)
 
 
@@ -259,10 +263,7 @@ def _connect(cleanup: ExitStack) -> Channel:
         command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
         # In a new session, Ctrl-C reaches only the script. The device exits with the channel.
         process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
-        # In reverse order: give it time to exit, and then kill it.
-        cleanup.callback(cleanup.enter_context(process).kill)
-        cleanup.enter_context(suppress(TimeoutExpired))
-        cleanup.callback(process.wait, _EXIT_S)
+        cleanup.callback(_wait_for_exit, process)
         assert process.stdout is not None
         with process.stdout:
             if not (invitation := process.stdout.readline().decode().strip()):
@@ -272,6 +273,15 @@ def _connect(cleanup: ExitStack) -> Channel:
     if hasattr(os, "register_at_fork"):  # otherwise workers keep a killed script's channel open
         os.register_at_fork(after_in_child=channel.close)
     return channel
+
+
+def _wait_for_exit(process: Popen[bytes]) -> None:
+    try:
+        with suppress(TimeoutExpired):
+            process.wait(_EXIT_S)
+    finally:
+        process.kill()
+        process.wait()
 
 
 def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:

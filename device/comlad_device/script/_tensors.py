@@ -43,15 +43,7 @@ def save_initial(model: Any, path: str | PathLike[str], *, keep_local: Iterable[
 
 
 class ModelTensors:
-    """The current tensors of a model.
-
-    Attributes:
-        values: The tensors by name.
-        buffers: The names of the tensors that are not trained by gradients.
-        local: The names that `keep_local` matches, and the names of tensors that are tied to them.
-        frozen: The names of the parameters that require no gradient.
-        shared: The names of each tensor that is neither local nor frozen; several if it is tied.
-    """
+    """The current tensors of a model by name, and the names of each kind of tensor."""
 
     def __init__(self, model: Any, keep_local: Iterable[str]) -> None:
         self._model = model
@@ -60,7 +52,9 @@ class ModelTensors:
         for name, tensor in self.values.items():
             tied.setdefault(id(tensor), []).append(name)
         matched = _matching([*self.values], keep_local)
+        # A tensor that is tied to a local one is local too.
         self.local = {name for names in tied.values() if matched & {*names} for name in names}
+        # The names of each tensor that is sent; several if it is tied.
         self.shared = [names for names in tied.values() if names[0] not in self.local | self.frozen]
 
     def check(self, layout: Layout) -> None:
