@@ -54,7 +54,6 @@ def _call(command: Command, options: dict[str, Any]) -> None:
 
 
 def completion_script(shell: str) -> str:
-    """`comlad completion`: a script that completes commands, options, choices and paths."""
     import shtab
 
     parser = _parser()

@@ -17,21 +17,18 @@ Option = Callable[[ArgumentParser], object]
 class Command:
     """A subcommand, which passes its options to a function as keyword arguments.
 
-    Args:
-        function: "MODULE:NAME". It is imported on use, so that other commands start quickly. If it
-            returns a string or an iterator of lines, they are printed.
-        packages: The optional modules that the function requires.
-        settings: The name in --set of each supported experiment key; None if it takes experiments.
+    The function may return a string or an iterator of lines to print.
     """
 
     def __init__(
         self,
         name: str,
-        function: str,
+        function: str,  # "MODULE:NAME"; imported on use, so that other commands start quickly
         summary: str,
         description: str,
         *options: Option,
-        packages: Sequence[str] = (),
+        packages: Sequence[str] = (),  # the optional modules that the function requires
+        # The name in --set of each supported experiment key; None if the command takes experiments.
         settings: Mapping[str, str] | None = MappingProxyType({}),
     ) -> None:
         self.name, self.summary, self.description = name, summary, description
@@ -46,7 +43,9 @@ def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option
 
 
 def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
-    settings |= {"action": "append", "default": [], "help": f"{help}; may be repeated"}
+    meaning, marker, default = help.partition(" (default: ")
+    help = f"{meaning}; may be repeated{marker}{default}"
+    settings |= {"action": "append", "default": [], "help": help}
     return lambda parser: parser.add_argument(name, metavar=metavar, **settings)
 
 
@@ -190,8 +189,8 @@ COMMANDS = (
             "--link",
             "LINK",
             "a profile such as dsl, keys of [network] such as lte,loss=0.01 or uplink=1mbit, or a "
-            "TOML file with a [network] table (default: the experiments' "
-            "[network], or dsl, lte and satellite)",
+            "TOML file with a [network] table (default: the experiments' [network], or dsl, lte "
+            "and satellite)",
             dest="links",
         ),
         option("--uplink", "RATE[,RATE]...", "short for --link uplink=RATE, once for each rate"),

@@ -89,7 +89,8 @@ def _describe(registry: Registry[Any], kind: str) -> dict[str, Any]:
     except ConfigError as error:
         return {"kind": kind, "summary": str(error), "package": "broken", "parameters": {}}
     summary = " ".join((inspect.getdoc(component) or "").split("\n\n")[0].split())
-    package, hints = component.__module__.partition(".")[0], get_type_hints(component)
+    package = component.__module__.partition(".")[0]
+    hints = get_type_hints(component)
     parameters = {x.name: _parameter(hints[x.name], x.default) for x in fields(component)}
     return {"kind": kind, "summary": summary, "package": package, "parameters": parameters}
 
@@ -139,7 +140,6 @@ def _escape(text: str) -> str:
 
 
 def _kappa_table() -> str:
-    """The robustness coefficient κ of every aggregator for which one is proven."""
     settings, rows = [(100, 20), (100, 30), (20, 4)], []
     for kind, component in sorted(REGISTRIES["aggregators"].builtin.items()):
         has_defaults = all(field.default is not MISSING for field in fields(component))
@@ -151,7 +151,6 @@ def _kappa_table() -> str:
 
 
 def _error_table() -> str:
-    """The error bounds δ and α and the payload size of each compressor."""
     dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []  # as the page states
     for kind, component in sorted(REGISTRIES["compressors"].builtin.items()):
         table = {x.name: parameters[x.name] for x in fields(component) if x.name in parameters}

@@ -75,9 +75,12 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
     absences = totals.faults["missing"] + totals.faults["rejected"]
     equal = model == run.ended()["model_sha256"]
     was_networked = any(each.was_networked for each in participation)
-    limitation = _ATTACKER_MEMORY if was_networked and attackers_have_state(experiment) else ""
-    limitation = _SCRIPT_MEMORY if experiment.uses_scripts else limitation
-    return Replay(equal, model, absences, sorted(changed), decoding, "" if equal else limitation)
+    limitation = ""
+    if not equal and experiment.uses_scripts:
+        limitation = _SCRIPT_MEMORY
+    elif not equal and was_networked and attackers_have_state(experiment):
+        limitation = _ATTACKER_MEMORY
+    return Replay(equal, model, absences, sorted(changed), decoding, limitation)
 
 
 def attackers_have_state(experiment: Experiment) -> bool:
@@ -105,7 +108,6 @@ def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participati
 
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:
-    """The rounds, among the first `rounds` in rounds.jsonl, in which decoding failed."""
     with reading(file), file.open(encoding="utf-8") as lines:
         records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
         return [record.round for record in records if record.decode_failed]

@@ -239,7 +239,6 @@ def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
 
 
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
-    """After a finished run, delete the device states and the downlink model if they are large."""
     if "stopped" not in summary and _has_large_states(prepared):
         remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])
@@ -258,6 +257,6 @@ def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     if _has_large_states(prepared):
         hint = "large states are kept only for unfinished runs resumed with the same --engine"
     if lost and round < experiment.rounds:
-        without = f"without the devices' {' and '.join(lost)} state"
+        message = "resumed after %d rounds without the devices' %s state, so %s; %s"
         effect = "the model may differ from an uninterrupted run"
-        logger.warning("resumed after %d rounds %s, so %s; %s", round, without, effect, hint)
+        logger.warning(message, round, " and ".join(lost), effect, hint)

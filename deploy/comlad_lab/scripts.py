@@ -25,12 +25,8 @@ def running_scripts(
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
-    Args:
-        check_signals: Called regularly while a script is awaited; if it raises, the run ends.
-        strict: End the run if any script fails, instead of continuing with the other devices.
-
-    Raises:
-        ScriptError: A script failed before the first round, or after the last.
+    Raises ScriptError if a script fails before the first round or after the last; with `strict`,
+    also in between. `check_signals` is called while a script is awaited, and may end the run.
     """
     experiment, stage = prepared.experiment, prepared.method.local
     if not isinstance(stage, ScriptUpdate):

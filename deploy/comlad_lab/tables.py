@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import fill
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # rich is optional
     import rich.console
@@ -35,8 +35,13 @@ class Table:
                 column[0] = "\n".join(fill(line, width) for line in column[0].split("\n"))
         widths = [_width(" ".join(column).split()) for column in texts] + [*map(_width, numbers)]
         gap = 2 if sum(widths) + 2 * len(widths) <= console.width else 1
-        edges: dict[str, Any] = {"show_edge": False, "pad_edge": False, "collapse_padding": True}
-        table = rich.table.Table(box=box.SIMPLE_HEAD, padding=(0, gap - 1), **edges)
+        table = rich.table.Table(
+            box=box.SIMPLE_HEAD,
+            show_edge=False,
+            pad_edge=False,
+            padding=(0, gap - 1),
+            collapse_padding=True,
+        )
         for column, width in zip(texts, widths, strict=False):
             table.add_column(column[0], vertical="bottom", min_width=width)
         for column in numbers:

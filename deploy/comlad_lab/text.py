@@ -129,7 +129,6 @@ def _budget(summary: Mapping[str, Any]) -> Iterator[str]:
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:
-    """Format classification or regression metrics, one per line."""
     lines = []
     if (accuracy := metrics.get("accuracy")) is not None:
         balanced = metrics.get("balanced_accuracy")
@@ -162,7 +161,6 @@ def describe_faults(faults: Mapping[str, Any]) -> str:
 
 
 def _describe_overhead(overhead: Mapping[str, Any]) -> str:
-    """Break down the overhead between the message, TCP and link layers."""
     text = (
         f"{overhead['messages']} messages: gRPC {readable_bytes(overhead['grpc_prefix'])}, "
         f"HTTP/2 frames about {readable_bytes(overhead['http2_frames'])}, "

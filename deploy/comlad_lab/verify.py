@@ -118,7 +118,6 @@ def _has_totals(run: RunReader) -> bool:
 
 
 def _digest(directory: Path, chain: str) -> str:
-    """A single SHA-256 digest over the record, the summary, the model and the evidence."""
     digest = sha256(chain.encode())
     names = "summary.json", "model.npy", "model.json", "model.safetensors"
     for pattern in (*names, f"{AUDITS}/*/finding.json"):
@@ -166,7 +165,6 @@ def _check_findings(
 
 
 def _check_rollbacks(participation: History) -> Iterator[str]:
-    """Check that each rollback returned to a round that was part of the model."""
     kept: list[int] = []
     for round, each in enumerate(participation):
         kept.append(round)
@@ -277,7 +275,6 @@ def _auditor(session: Session) -> Auditor:
 
 
 def _compare(session: Session, recorded: Participation, hint: str) -> None:
-    """Compare the digests and the rollback of a replayed round with the record."""
     audit = _auditor(session).audit
     assert recorded.audit is not None
     (model, replies), where = audit.digests(), f"round {audit.plan.round}"

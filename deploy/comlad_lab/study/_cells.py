@@ -171,7 +171,7 @@ class Cells:
     def _cell(self, row: tuple[str, ...], column: str) -> Cell:
         """The mean per seed over the variants of a cell, for the worst label of `worst`."""
         results, value, options = self.results, self.value_of(column), self.options
-        wanted = dict(zip([*self.rows, self.across], [*row, column], strict=True))
+        wanted = dict(zip(self.rows, row, strict=True)) | {self.across or "": column}
         by_worst: dict[str, list[tuple[str, ...]]] = {}
         for variant in results.runs:
             labels = dict(zip(results.study.axes, variant, strict=True))

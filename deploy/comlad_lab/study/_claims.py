@@ -71,7 +71,6 @@ class Claim:
 
     @property
     def measured(self) -> str:
-        """The comparisons as text; only the decisive ones if there are many."""
         if (count := len(self.comparisons)) <= _MAX_SHOWN:
             return "; ".join(map(str, self.comparisons))
         if failing := [str(each) for each in self.comparisons if not each.holds]:

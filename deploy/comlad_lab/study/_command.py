@@ -58,7 +58,6 @@ class Changes:
         return study
 
     def command(self, path: Path) -> str:
-        """The equivalent command line."""
         words = [word for assignment in self.assignments for word in ("--set", assignment)]
         words += ["--seeds", str(self.seeds)] if self.seeds else []
         words += ["--engine", self.engine] if self.engine else []
@@ -76,7 +75,9 @@ def run_studies(
     changes = Changes(**settings)
     for path in map(find_study, paths):
         study = changes.read_checked(path)
-        own = out / path.stem if out and len(paths) > 1 else out or Path("out", study.name)
+        own = out or Path("out", study.name)
+        if out and len(paths) > 1:
+            own = out / path.stem
         if dry_run:
             Runner(study if study.tune is None else study.tuning(), own, options).describe()
             if study.search is not None:
@@ -94,7 +95,6 @@ def run_studies(
 def finish_study(
     study: Study, options: RunOptions, out: Path, as_json: bool, command: str
 ) -> StudyResults:
-    """Complete a study, then write and print its results."""
     report = Report(complete_study(study, out, replace(options, hidden=as_json)), command)
     _warn_of_dropped_runs(report, out)
     _finish(report, out, as_json)
@@ -134,8 +134,11 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
             key += " again"
         firsts.setdefault(key, (directory, experiment))
         groups.setdefault(key, {})[seed] = result
-    names = Counter(x["name"] for _, x in firsts.values())
-    labels = {k: str(of) if names[x["name"]] > 1 else x["name"] for k, (of, x) in firsts.items()}
+    names = Counter(first["name"] for _, first in firsts.values())
+    labels = {
+        key: first["name"] if names[first["name"]] == 1 else str(directory)
+        for key, (directory, first) in firsts.items()
+    }
     seeds = {labels[key]: tuple(sorted(own)) for key, own in groups.items()}
     if len(set(seeds.values())) > 1:
         found = "; ".join(f"{name}: {', '.join(map(str, own))}" for name, own in seeds.items())
@@ -143,8 +146,14 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
         raise ConfigError(message, key="seeds", code="mismatch")
     shown = "problem", "devices", "attack"  # in the captions of the figures
     axis = {labels[key]: {x: own.get(x, {}) for x in shown} for key, (_, own) in firsts.items()}
-    tables, shared_seeds = {"rounds": experiment["rounds"]}, next(iter(seeds.values()))
-    study = Study(out.name, tables, Path(), {"experiment": axis}, shared_seeds, pdf=pdf)
+    study = Study(
+        name=out.name,
+        experiment={"rounds": experiment["rounds"]},
+        directory=Path(),
+        axes={"experiment": axis},
+        seeds=next(iter(seeds.values())),
+        pdf=pdf,
+    )
     results: dict[tuple[str, ...], list[RunResult]]
     results = {(labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()}
     _finish(Report(StudyResults(study, results)), out, as_json)

@@ -2,8 +2,8 @@
 
 Every device trains continuously, and receives the current model as soon as it has replied. The
 server steps whenever K updates have arrived, from whichever devices, so a fast device may supply
-several. An update that is τ steps stale is multiplied by 1 / √(1 + τ), the paper's staleness
-scaling. With the mean as the aggregator, the server steps along the buffer's sum divided by K.
+several. An update that is τ steps stale is divided by (1 + τ)^`staleness_exponent`; the paper
+uses 0.5. With the mean as the aggregator, the server steps along the buffer's sum divided by K.
 """
 
 from collections.abc import Mapping
@@ -46,14 +46,9 @@ FEDBUFF_WARNING = (
 
 @dataclass(frozen=True, slots=True)
 class FedBuff(Validated):
-    """The key `fedbuff` of a study's experiment. A round is one step of the server.
+    """The key `fedbuff` of a study's experiment. A round is one step of the server."""
 
-    Args:
-        buffer: K, the number of updates in a step.
-        staleness_exponent: An update is divided by 1 + τ to this power; 0 disables the scaling.
-    """
-
-    buffer: PositiveInt = 10
+    buffer: PositiveInt = 10  # K
     staleness_exponent: Annotated[float, lambda x: 0 <= x <= 10, "must be between 0 and 10"] = 0.5
 
     def tolerated(self, experiment: Experiment) -> int:
@@ -89,7 +84,6 @@ class FedBuff(Validated):
 def read_variant(
     tables: Mapping[str, Any], directory: Path, engine: str
 ) -> tuple[Experiment, FedBuff | None]:
-    """Read the experiment of a study's run, and its key `fedbuff` if it has one."""
     experiment = read_experiment({k: v for k, v in tables.items() if k != "fedbuff"}, directory)
     if (table := tables.get("fedbuff")) is None:
         return experiment, None

@@ -127,12 +127,10 @@ class Study(_Settings):
             yield Variant(chosen, tables)
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
-        """The experiment and the device data of one run."""
         tables = {**variant.tables, "name": str(variant), "seed": seed}
         return tables, self.data and self.data.replace("{seed}", str(seed))
 
     def tuning(self) -> "Study":
-        """A copy of this study that uses the tuning seeds."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
         if isinstance(seeds, int):
@@ -169,7 +167,6 @@ _EXPERIMENT_KEYS = {each.name for each in fields(Experiment)} - {"name"}
 
 
 def study_file(name: str) -> Path:
-    """The path of a built-in study."""
     return Path(__file__).with_name("shipped") / f"{name}.toml"
 
 

@@ -29,17 +29,13 @@ class Values(dict[Any, NDArray[np.float64]]):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """An attack that `search` tried against a method.
-
-    `harm` is the mean objective, signed so that a stronger attack scores higher. It is infinite if
-    the attack ended a run, and NaN if it could not run.
-    """
+    """An attack that `search` tried against a method."""
 
     method: Mapping[str, str]  # the label on each axis except "attack"
     attack: Tables
     is_default: bool = False  # the attack has its default parameters, and is not `shift`
     values: tuple[float, ...] = ()  # the objective for each search seed
-    harm: float = math.nan
+    harm: float = math.nan  # higher is stronger; infinite if it ended a run, NaN if it cannot run
     failure: str | None = None
     chosen_as: tuple[str, ...] = ()  # the labels under which the study reports this attack
 
@@ -70,12 +66,10 @@ class StudyResults:
 
     @property
     def seconds_name(self) -> str:
-        """The label of the time axis, which says whether time is simulated."""
         return "simulated seconds" if any(x.is_simulated for x in self.finished) else "seconds"
 
     @property
     def rounds(self) -> int:
-        """The number of rounds of the longest run."""
         return max((run.rounds[-1] for run in self.finished), default=0)
 
     def all_runs(self) -> Iterator[tuple[dict[str, str], int, RunResult]]:
@@ -84,8 +78,8 @@ class StudyResults:
             for seed, run in zip(self.study.seeds, runs, strict=True):
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
-    def warnings(self) -> list[str]:
-        """The warnings of one example run per variant, with the most widespread ones first."""
+    def log_warnings(self) -> None:
+        """Log the warnings of one example run per variant, with the most widespread ones first."""
         counts = Counter(text for _, _, run in self.all_runs() for text in {*run.warnings})
         examples: dict[str, str] = {}
         for labels, runs in self.runs.items():
@@ -93,17 +87,13 @@ class StudyResults:
             seed, run = max(seeds, key=lambda each: len(each[1].warnings))
             for text in run.warnings:
                 examples.setdefault(text, ", ".join([*labels, f"seed {seed}"]))
-        total, lines = len(self.runs) * len(self.study.seeds), []
-        for text in sorted(examples, key=lambda text: -counts[text])[:_MAX_WARNINGS]:
+        total = len(self.runs) * len(self.study.seeds)
+        shown = sorted(examples, key=lambda text: -counts[text])[:_MAX_WARNINGS]
+        for text in shown:
             share = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
-            lines.append(f"{share}{examples[text]}: {text}")
-        if more := len(counts) - len(lines):
-            lines.append(f"results.json lists {more} more warning{'s' * (more > 1)}")
-        return lines
-
-    def log_warnings(self) -> None:
-        for warning in self.warnings():
-            logger.warning("%s", warning)
+            logger.warning("%s%s: %s", share, examples[text], text)
+        if more := len(counts) - len(shown):
+            logger.warning("results.json lists %d more warning%s", more, "s" * (more > 1))
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError unless the name is a function, or a metric or total of the runs."""

@@ -12,17 +12,9 @@ Best = Literal["largest", "smallest"]
 
 @dataclass(frozen=True, slots=True)
 class TableOptions:
-    """A `[table]` of a study file; docs/guides/studies.md describes its keys.
+    """A `[table]` of a study file; docs/guides/studies.md describes its keys."""
 
-    Args:
-        value: By default the accuracy or the loss, and a second table for attack_success_rate.
-        best: By default "largest" for accuracy, R² and saving.
-        form: By default a table, plus a heat map if there is a column axis.
-        percent: With several values, this applies only to accuracies and the attack success rate.
-        digits: The number of decimals (default: chosen from the errors).
-    """
-
-    value: str | tuple[str, ...] | None = None
+    value: str | tuple[str, ...] | None = None  # default: `StudyResults.default_metric`
     title: str = ""
     rows: str | None = None
     columns: str | None = None
@@ -32,11 +24,11 @@ class TableOptions:
     target: float | Literal["common"] | None = None
     relative_to: str | None = None
     last: float = 0.0
-    best: Best | None = None
-    form: Literal["table", "heat map", "points"] | None = None
+    best: Best | None = None  # default: "largest" for accuracy, R² and saving
+    form: Literal["table", "heat map", "points"] | None = None  # default: a table and a heat map
     error: Literal["standard error", "standard deviation"] = "standard error"
-    percent: bool = False
-    digits: int | None = None
+    percent: bool = False  # with several values, only for accuracies and the attack success rate
+    digits: int | None = None  # decimals (default: chosen from the errors)
 
     def __post_init__(self) -> None:
         require(0 <= (self.digits or 0) <= 15, "digits", self.digits, "must be between 0 and 15")
@@ -61,21 +53,14 @@ class TableOptions:
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """The `[tune]` table: report each method with its best label on one axis.
-
-    Args:
-        by: The objective: a final metric, or a function of a run as "./FILE.py:FUNCTION"
-            (default: the first value of the first table).
-        worst: Axes whose labels share one choice, scored by the worst label (default: the attack
-            axes, and the first table's `worst` or `mean` axis).
-        seeds: The tuning seeds or their number (default: as many new seeds as the study has).
-    """
+    """The `[tune]` table: report each method with its best label on one axis."""
 
     axis: str
-    by: str | None = None
+    by: str | None = None  # a metric or "./FILE.py:FUNCTION" (default: the first table's value)
     best: Best | None = None
+    # Axes whose labels share one choice (default: attacks, and the first table's worst or mean).
     worst: str | tuple[str, ...] | None = None
-    seeds: int | tuple[int, ...] | None = None
+    seeds: int | tuple[int, ...] | None = None  # default: as many new seeds as the study has
 
     @property
     def worst_axes(self) -> list[str]:
@@ -84,15 +69,9 @@ class Tuning:
 
 @dataclass(frozen=True, slots=True)
 class Search(Validated):
-    """The `[search]` table: report each method under the strongest attack that a search finds.
+    """The `[search]` table: report each method under the strongest attack that a search finds."""
 
-    Args:
-        budget: Attacks to try per method, in addition to every attack with default parameters.
-        seeds: The number of separate seeds on which the strongest attacks are compared.
-        by: The value that attacks try to make worse, as in `Tuning`.
-    """
-
-    budget: NonNegativeInt = 24
-    seeds: PositiveInt = 3
-    by: str | None = None
+    budget: NonNegativeInt = 24  # attacks per method, in addition to those with default parameters
+    seeds: PositiveInt = 3  # separate seeds on which the strongest attacks are compared
+    by: str | None = None  # the value that attacks try to make worse, as in `Tuning`
     best: Best | None = None

@@ -109,7 +109,6 @@ def _draw_row(
 
 
 def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
-    """Scale the vertical axis, which all panels share."""
     if metric in ACCURACIES:
         axes.set_ylim(0, 1)
         axes.yaxis.set_major_formatter(ticker.PercentFormatter(1))
@@ -275,7 +274,6 @@ def draw_points(cells: Cells) -> StyledFigure:
 
 
 def draw_traffic(results: StudyResults) -> StyledFigure:
-    """Draw the bytes per round and device as bars, stacked by layer, for each direction."""
     finished = {of: [x for x in runs if x.failure is None] for of, runs in results.runs.items()}
     bars = {labels: runs for labels, runs in finished.items() if runs}
     with _row_panels(10, 0.9 + 0.36 * len(bars), bars, 2, 0.06) as (figure, panels):

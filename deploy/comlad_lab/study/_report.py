@@ -42,6 +42,7 @@ class Report:
     def __init__(self, results: StudyResults, command: str = "") -> None:
         self.results, self._command = results, command
         self.claims = judge(results)
+        self._held = f"{sum(x.holds for x in self.claims)} of {len(self.claims)} claims hold."
         self._choices = None if results.tuning is None else Choices(results.tuning)
         # The cells of each table, and the name of its figure (empty if it has none).
         self._tables: dict[Cells, str] = {}
@@ -81,7 +82,6 @@ class Report:
         return tables.results_rows(self.results)
 
     def figure(self, name: str) -> StyledFigure:
-        """Draw a figure, headed by the study's title, the metric and the conditions."""
         if name not in self.figures:
             raise unknown("figure", name, self.figures)
         study, (caption, draw) = self.results.study, self.figures[name]
@@ -133,7 +133,6 @@ class Report:
         }
 
     def page(self, level: int = 1) -> str:
-        """The report in Markdown, with a heading of this level."""
         study = self.results.study
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
         if self.claims:
@@ -158,7 +157,6 @@ class Report:
         return "\n\n".join(filter(None, blocks))
 
     def print(self, out: Path) -> None:
-        """Print the tables, the failed runs, the claims and the output directory."""
         console = Console(highlight=False, markup=False)
         shown = [
             (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
@@ -179,7 +177,6 @@ class Report:
         print(f"results in {out}")
 
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
-        """The tables of tuning, attack search, round times and traffic, each with its caption."""
         if self._choices is not None:
             yield tables.tuning_table(self._choices, emphasize)
         if self.results.trials:
@@ -188,11 +185,6 @@ class Report:
             yield tables.parts_table(self.results)
         if self.results.study.engine == "processes":
             yield tables.traffic_table(self.results)
-
-    @property
-    def _held(self) -> str:
-        held = sum(claim.holds for claim in self.claims)
-        return f"{held} of {len(self.claims)} claims hold."
 
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""

@@ -70,7 +70,6 @@ def value_name(value: str) -> str:
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
-    """Say what the cells measure, at which point of a run, and over how many seeds."""
     options, count = cells.options, len(cells.results.study.seeds)
     text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
     error = f" ± {options.error}" * with_error
@@ -99,7 +98,6 @@ def conditions(study: Study) -> str:
 
 
 def caption(cells: Cells, mark: str = "Bold") -> str:
-    """Explain the numbers in a table, and the mark of its best cells."""
     text, is_comparison = measured(cells), len(cells.table) > 1
     if is_comparison:
         text += f" {mark}: best in its column."
@@ -116,7 +114,6 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
 
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
-    """The attacks that `search` chose for each method."""
     rows: dict[tuple[str, ...], dict[str, str]] = {}
     for trial in results.trials:
         for label in trial.chosen_as:
@@ -143,20 +140,16 @@ def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
 
 
 def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
-    """The score of each method for each label of the tuned axis, and the chosen label."""
     scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
-    text = choices.cells.format(choices.cells.columns[0], scores)
+    number = choices.cells.format(choices.cells.columns[0], scores)
     rows = []
     for method, choice in choices.methods.items():
-        cells = {label: text(score) for label, score in choice.scores.items()}
+        cells = {label: number(score) for label, score in choice.scores.items()}
         cells[choice.label] = emphasize(cells[choice.label])
         chosen = choice.label + " (end of the grid)" * choice.is_at_end
         rows.append([*method, chosen, *cells.values()])
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
-    return Table(columns, rows, text_columns=len(choices.axes) + 1), _tuning_caption(choices)
-
-
-def _tuning_caption(choices: Choices) -> str:
+    table = Table(columns, rows, text_columns=len(choices.axes) + 1)
     value = _quantity(choices.cells, choices.cells.values[:1]) + _over(choices.mean, choices.worst)
     seeds = ", ".join(map(str, choices.grid.study.seeds))
     text = f"Tuning of {choices.axis}. {value}: mean over seeds {seeds}."
@@ -165,11 +158,10 @@ def _tuning_caption(choices: Choices) -> str:
     if ends := sum(choice.is_at_end for choice in choices.methods.values()):
         text += f" {ends} of {len(choices.methods)} choices are at the end of the grid,"
         text += " so a wider grid may give better results."
-    return text
+    return table, text
 
 
 def _over(mean: Sequence[str | None], worst: Sequence[str | None]) -> str:
-    """Describe the axes over which a number is aggregated."""
     parts = (", mean over ", mean), (", for the worst ", worst)
     return "".join(text + " and ".join(filter(None, axes)) for text, axes in parts if any(axes))
 
@@ -221,7 +213,6 @@ def to_latex(cells: Cells) -> str:
 
 
 def traffic_table(results: StudyResults) -> tuple[Table, str]:
-    """The bytes per round and device by layer, and the transport overhead."""
     rows = []
     layers = [x for x in LAYERS if any(x in run.bytes["up"] for run in results.finished)]
     overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
@@ -243,7 +234,6 @@ def _mean_bytes(runs: Sequence[RunResult], way: str, key: str) -> str:
 
 
 def parts_table(results: StudyResults) -> tuple[Table, str]:
-    """The duration of a round on emulated links and of its parts, for each variant."""
     rows = []
     for labels, runs in results.runs.items():
         if parts := mean_parts(runs):

@@ -46,54 +46,32 @@ _VERSION = 6
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """The metrics, traffic and time of a run at each evaluation of the model.
+    """The metrics, traffic and time of a run; the curves have one entry per evaluation."""
 
-    Args:
-        rounds: The number of completed rounds at each evaluation, starting at 0.
-        metrics: The values of each metric; NaN if not finite or not measured.
-        uplink: The cumulative message bytes of all devices.
-        seconds: The cumulative training time without evaluations, or the simulated time.
-        bytes: The total bytes by direction and layer.
-        overhead: The transport overhead by direction, as in summary.json.
-        devices: The number of devices that participate in a round.
-        bits: The payload bits per round, device and model parameter, followed by their lower bound
-            (NaN if there is none); empty if unknown.
-        skipped: The number of rounds without a step.
-        failure: The reason why the run ended early or did not start.
-        caught: The device and round of each audit that excluded a device.
-        added_rounds: The rounds by which rollbacks and late failed audits extended the run.
-        subset_gradients: The computation of an audited run, on devices and server; otherwise 0.
-        traffic: The cumulative bytes in both directions, at the outermost layer that was counted.
-        round_seconds: The mean duration of each part of a round on emulated links.
-        is_distorted: True if the link emulator could not keep up.
-        is_simulated: True if `seconds` are simulated rather than measured.
-        closed: The number of rounds that `bytes` covers; 0 means those of the last evaluation.
-    """
-
-    rounds: Sequence[int] = ()
-    metrics: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    uplink: Sequence[int] = ()
-    seconds: Sequence[float] = ()
-    bytes: Bytes = field(default_factory=dict)
-    overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    devices: int = 0
+    rounds: Sequence[int] = ()  # completed at each evaluation, starting at 0
+    metrics: Mapping[str, Sequence[float]] = field(default_factory=dict)  # NaN: missing or infinite
+    uplink: Sequence[int] = ()  # cumulative message bytes of all devices
+    seconds: Sequence[float] = ()  # cumulative, without evaluations
+    bytes: Bytes = field(default_factory=dict)  # the totals by direction and layer
+    overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # as in summary.json
+    devices: int = 0  # per round
+    # The payload bits per round, device and parameter, and their lower bound or NaN.
     bits: Sequence[float] = ()
     model_sha256: str = ""
-    skipped: int = 0
-    failure: str | None = None
+    skipped: int = 0  # rounds without a step
+    failure: str | None = None  # why the run ended early or did not start
     warnings: Sequence[str] = field(default_factory=list)
-    caught: Sequence[Sequence[int]] = field(default_factory=list)
-    added_rounds: int = 0
-    subset_gradients: int = 0
-    traffic: Sequence[int] = ()
-    round_seconds: Mapping[str, float] = field(default_factory=dict)
-    is_distorted: bool = False
-    is_simulated: bool = False
-    closed: int = 0
+    caught: Sequence[Sequence[int]] = field(default_factory=list)  # (device, round) of exclusions
+    added_rounds: int = 0  # by rollbacks and late failed audits
+    subset_gradients: int = 0  # computed on devices and server; counted only with audits
+    traffic: Sequence[int] = ()  # cumulative bytes in both directions, at the outermost layer
+    round_seconds: Mapping[str, float] = field(default_factory=dict)  # by part, on emulated links
+    is_distorted: bool = False  # the link emulator could not keep up
+    is_simulated: bool = False  # `seconds` are simulated rather than measured
+    closed: int = 0  # the rounds that `bytes` covers; 0 means those of the last evaluation
 
     @classmethod
     def of_curve(cls, points: Sequence["CurvePoint"], **others: Any) -> "RunResult":
-        """Build a result from all evaluations, including that of the initial model."""
         rounds, metrics, uplink, seconds, traffic = map(list, zip(*points, strict=True))
         names = dict.fromkeys(name for each in reversed(metrics) for name in each)
         curves = {name: [_number(each.get(name)) for each in metrics] for name in names}
@@ -138,7 +116,6 @@ class RunResult:
         return math.nan if count is None else count / (rounds * self.devices)
 
     def axis(self, name: str) -> Sequence[float]:
-        """The rounds, uplink bytes, traffic or seconds at each evaluation."""
         axes = {"rounds": self.rounds, "bytes": self.uplink, "traffic": self.traffic}
         return self.seconds if name == "seconds" else axes[name]
 
@@ -162,7 +139,6 @@ class RunResult:
         return next((at for value, at in pairs if sign * value >= sign * target), math.nan)
 
     def until(self, rounds: float) -> "RunResult":
-        """The result as it was after a given number of rounds."""
         count = sum(at <= rounds for at in self.rounds)
         return replace(
             self,
@@ -222,16 +198,11 @@ def result_key(
     engine: str,
     data: str | None = None,
     digest_of: Callable[[Path], str] = sha256_of,
-    baseline: object = None,
+    baseline: object = None,  # such as the settings of FedBuff
     *,
     report: bool = False,
 ) -> str:
-    """The cache key of a run: a digest of everything that determines its result.
-
-    It covers the experiment (except its name), the contents of its Python files, data files,
-    traces and initial model, and the engine, which affects the measured time.
-    `baseline` holds the settings of a baseline such as FedBuff.
-    """
+    """The cache key of a run: a digest of every setting and file that determines its result."""
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
     tables = write_experiment(experiment)
@@ -266,7 +237,6 @@ def _script_files(devices: Devices) -> list[Path]:
 
 
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
-    """The device data files and the data files named in [problem]."""
     named = [problem.get(key) for key in ("data", "test", "arrays", "initial")]
     sources = [x for x in named if isinstance(x, str) and x != "devices" and not is_reference(x)]
     sources = [
@@ -331,7 +301,6 @@ class Evaluations:
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
-    """Read the experiment and the result from an output directory of `comlad run`."""
     run, evaluations = RunReader(directory), Evaluations()
     for record in run.read():
         evaluations.add(record, run.totals)

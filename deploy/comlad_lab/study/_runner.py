@@ -3,7 +3,7 @@
 import json
 import logging
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
@@ -35,8 +35,6 @@ _DEFAULT_TASKS = (
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """Where and how the runs of a study are computed."""
-
     jobs: int | None = None  # parallel runs on this machine (default: one per core)
     on: str | None = None  # the address of a Dask cluster to use instead
     shard: str | None = None  # "I/N"; all shards share the output directory
@@ -84,8 +82,8 @@ class Runner:
         self.jobs = [job for jobs in self._planned.values() for job in jobs]
 
     def _plan(self, variant: Variant, seed: int) -> Job:
-        """The job of one run; its warnings are collected."""
-        study, engine, name = self._study, self._study.engine, f"{variant}, seed {seed}"
+        study, engine = self._study, self._study.engine
+        name = f"{variant}, seed {seed}"
         tables, data = study.run_of(variant, seed)
         experiment, fedbuff = read_variant(tables, study.directory, engine)
         key = result_key(experiment, engine, data, self._digest, fedbuff, report=study.report)
@@ -101,7 +99,8 @@ class Runner:
 
     def load_cached(self) -> dict[str, RunResult]:
         """The cached results by key; raises ConfigError if the study names an unknown metric."""
-        found, wanted = self._load(job.key for job in self.jobs), _named_metrics(self._study)
+        wanted = _named_metrics(self._study)
+        found = self._load(job.key for job in self.jobs)
         metrics = dict.fromkeys(name for run in found.values() for name in run.metrics)
         # Try one job per dataset; otherwise a misspelled name would load the data of every run.
         keys = "problem", "evaluation"
@@ -113,13 +112,17 @@ class Runner:
         return found
 
     def describe(self) -> None:
-        """Print every run with its status: finished, missing or invalid."""
-        jobs, done = self.jobs, {key for key, run in self.load_cached().items() if run.is_reusable}
-        failures, impossible = _start_failures(job for job in jobs if job.key not in done), 0
-        for job in jobs:
-            if job.key not in done and (failure := next(failures)):
+        done = {key for key, run in self.load_cached().items() if run.is_reusable}
+        failures: dict[str, str | None] = {}  # runs that differ only in the attack are tried once
+        impossible = 0
+        for job in self.jobs:
+            tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
+            setup = json.dumps([tables, job.data], sort_keys=True, default=str)
+            if job.key not in done and setup not in failures:
+                failures[setup] = _try(job)[1]
+            if job.key not in done and failures[setup]:
                 impossible += 1
-                print(f"invalid   {job.name}: {failure}")
+                print(f"invalid   {job.name}: {failures[setup]}")
             else:
                 print(f"{'finished' if job.key in done else 'missing':8}  {job.name}")
         for labels, error in self._invalid.items():
@@ -127,7 +130,7 @@ class Runner:
         for warning, variant in self._warnings.items():
             logger.warning("%s: %s", variant, warning)
         others = f", {impossible} cannot start" if impossible else ""
-        print(f"{len(jobs)} runs, {sum(job.key in done for job in jobs)} finished{others}")
+        print(f"{len(self.jobs)} runs, {sum(x.key in done for x in self.jobs)} finished{others}")
 
     def run(self, *, warn: bool = True) -> StudyResults:
         """Compute the missing runs of this shard; raises UnfinishedShardsError if others remain."""
@@ -135,7 +138,8 @@ class Runner:
         for warning, variant in (*errors, *self._warnings.items()) if warn else ():
             logger.warning("%s: %s", variant, warning)
         index, shards = self._options.shard_numbers()
-        jobs, found = {job.key: job for job in self.jobs}, self.load_cached()
+        jobs = {job.key: job for job in self.jobs}
+        found = self.load_cached()
         finished = {key for key, result in found.items() if result.is_reusable}
         own = [jobs[key] for key in jobs if key not in finished and int(key, 16) % shards == index]
         found |= self._compute(own, len(finished)) if own else {}
@@ -153,8 +157,8 @@ class Runner:
             check_requirements()
         with writing(self._directory):  # fail before anything is computed
             self._directory.mkdir(parents=True, exist_ok=True)
-        results, total, hidden = {}, finished + len(jobs), self._options.hidden
-        bar = None if hidden else progress_bar(total)
+        results, total = {}, finished + len(jobs)
+        bar = None if self._options.hidden else progress_bar(total)
         with bar or nullcontext(lambda done, text: None) as show:
             show(finished, "runs")
             with interrupt_on_signals(), self._workers(len(jobs)) as submit:
@@ -163,7 +167,7 @@ class Runner:
                     results[job.key] = result
                     metrics = ", ".join(f"{name} {x:.4g}" for name, x in result.final.items())
                     text = f"{job.name}: {result.failure or metrics}"
-                    if not hidden and (bar is None or result.failure is not None):
+                    if not self._options.hidden and (bar is None or result.failure is not None):
                         print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
                     show(done, text)
         return results
@@ -198,16 +202,6 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
     if len(default_tasks) == 2:
         found[_DEFAULT_TASKS] = default_tasks[True]
     return found
-
-
-def _start_failures(jobs: Iterable[Job]) -> Iterator[str | None]:
-    """The reason why each run cannot start. Runs that differ only in the attack are tried once."""
-    tried: dict[str, str | None] = {}
-    for job in jobs:
-        tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
-        if (key := json.dumps([tables, job.data], sort_keys=True, default=str)) not in tried:
-            tried[key] = _try(job)[1]
-        yield tried[key]
 
 
 def _try(job: Job) -> tuple[list[str], str | None]:

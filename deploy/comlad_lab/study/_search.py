@@ -3,9 +3,7 @@
 Every attack is first tried with its default parameters. An evolution strategy then mutates the
 parameters and schedules of the strongest attacks on one seed, and the finalists are compared on
 more seeds. The search never uses the study's own seeds, so a lucky attack cannot bias the reported
-results.
-
-Each generation runs as a separate study, with the same cache and workers.
+results. Each generation runs as a separate study, with the same cache and workers.
 """
 
 import math
@@ -73,8 +71,8 @@ def with_strongest_attacks(
         if not planned:
             return
         tables = {name: method.tables(trial.attack) for name, (method, trial) in planned.items()}
-        own_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
-        runs = Study(study.name, {}, study.directory, {"trial": tables}, own_seeds, data=study.data)
+        runs = Study(study.name, {}, study.directory, axes={"trial": tables}, data=study.data)
+        runs = replace(runs, seeds=tuple(range(_FIRST_SEED, _FIRST_SEED + seeds)))
         results = Runner(runs, out, options).run(warn=False)
         for name, (method, trial) in planned.items():
             method.trials[str(trial)] = _scored(trial, results.runs[name,], objective)
@@ -126,7 +124,6 @@ class _Method:
         return islice(self._untried(chain(_FIRST_GENERATION, self._mutations())), count)
 
     def finalists(self) -> list[Trial]:
-        """The strongest default attacks and the strongest mutated attacks."""
         ranked = self._ranked()
         defaults = [trial for trial in ranked if trial.is_default]
         return defaults[:_LEADERS] + [each for each in ranked if not each.is_default][:_LEADERS]
@@ -138,7 +135,6 @@ class _Method:
         return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]} if defaults else {}
 
     def _ranked(self) -> list[Trial]:
-        """The attacks that could run, strongest first."""
         ran = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
         return sorted(ran, key=lambda trial: -trial.harm)
 
@@ -155,7 +151,6 @@ class _Method:
             yield {**parent, **changes}
 
     def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
-        """The attacks that are new and valid for the experiment."""
         method = {axis: label for axis, label in self.variant.labels.items() if axis != "attack"}
         seen = set(self.trials)
         for attack in attacks:
@@ -196,7 +191,6 @@ def _random_schedule(rounds: int, rng: Generator) -> Tables:
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:
-    """The value that attacks try to make worse: `by`, or the first value of the table."""
     if search.by is not None:
         table = TableOptions(search.by)
     first = table.value[0] if isinstance(table.value, tuple) else table.value

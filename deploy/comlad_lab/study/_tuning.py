@@ -25,11 +25,7 @@ class Choice:
 class Choices:
     """The outcome of `[tune]`, computed from the results of `Study.tuning`.
 
-    Attributes:
-        worst: The axes whose labels share one choice, scored by the worst label.
-        mean: The axes whose labels share one choice, scored by their mean.
-        axes: The remaining axes, whose labels identify a method.
-        methods: The choice of each method, by its labels.
+    The labels of the `worst` and `mean` axes share one choice; the other `axes` identify a method.
     """
 
     def __init__(self, grid: StudyResults) -> None:
@@ -53,7 +49,6 @@ class Choices:
         self.methods = {method: self._choose(own, ends) for method, own in self._scores().items()}
 
     def labels(self) -> dict[Labels, str]:
-        """The chosen label for each variant of the study without the tuned axis."""
         others = [axis for axis in self.grid.study.axes if axis != self.axis]
         return {
             self._select(variant, others): self.methods[self._select(variant, self.axes)].label

@@ -35,18 +35,15 @@ from comlad_lab.study._run_result import Evaluations, RunResult, read_run, resul
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run of a study, identified by its `result_key`.
-
-    Paths in `tables` are relative to `directory`. A networked run keeps its files only in `out`.
-    """
+    """One run of a study, identified by its `result_key`."""
 
     key: str
     name: str
     tables: Mapping[str, Any]
-    directory: Path
+    directory: Path  # the base of relative paths in `tables`
     engine: str
     data: str | None = None
-    out: Path | None = None
+    out: Path | None = None  # where a networked run keeps its files, if at all
     report: bool = False
 
     def prepare(self) -> Prepared:
@@ -129,7 +126,6 @@ def _run_networked(prepared: Prepared, job: Job) -> RunResult:
 
 
 def run_jobs(submit: Submit, jobs: Sequence[Job]) -> Iterator[tuple[Job, RunResult]]:
-    """Run all jobs, and yield each result as soon as it arrives."""
     futures = {submit(job): job for job in jobs}
     for future in as_completed(futures):
         try:

@@ -12,7 +12,6 @@ from comlad_server.dashboard import Dashboard
 
 
 def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
-    """Serve the dashboard for all runs under a directory until the process is interrupted."""
     if not directory.is_dir():
         raise ConfigError(f"{directory} is not a directory", code="unreadable")
     page = local_dashboard() if listen is None else Dashboard(listen)
@@ -24,7 +23,6 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
 
 
 def local_dashboard() -> Dashboard:
-    """A dashboard on localhost port 8080, or on a free port if 8080 is in use."""
     try:
         return Dashboard("127.0.0.1:8080")
     except ConfigError:

@@ -64,7 +64,6 @@ def report(
 
 
 def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
-    """The most frequent reasons for which a device's replies were rejected or stray."""
     rounds = defaultdict[tuple[int, str, str], list[int]](list)
     for record in records:
         for device, reason in record.participation.rejected.items():
@@ -129,7 +128,8 @@ def _bytes_table(summary: Mapping[str, Any]) -> Table:
 def _reasons_table(reasons: Iterable[Reason]) -> Table:
     rows = []
     for each in reasons:
-        (first, last), text = each["rounds"], f"{each['kind']}: {printable(each['reason'])}"
+        first, last = each["rounds"]
+        text = f"{each['kind']}: {printable(each['reason'])}"
         rounds = f"{first}" if first == last else f"{first}–{last}"
         rows.append([text, str(each["device"]), str(each["times"]), rounds])
     return Table(["reason", "device", "times", "rounds"], rows)

@@ -89,7 +89,6 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
 
 
 def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
-    """Log the rounds of a run to a tracker, including new ones until the run is over."""
     file = directory / "experiment.toml"
     parameters = dict(_flatten(read_toml(file)))
     run = TrackedRun(str(parameters["name"]), parameters, directory, file.stat().st_mtime)
@@ -107,8 +106,9 @@ def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -
 
 def _grouped(name: str) -> str:
     """Trackers group metrics by prefix. TensorBoard expands the first two: accuracy and loss."""
-    group = "traffic/" if name.endswith("_bytes") else "replies/" if name in REPLY_KINDS else ""
-    return group + name
+    if name.endswith("_bytes"):
+        return f"traffic/{name}"
+    return f"replies/{name}" if name in REPLY_KINDS else name
 
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
@@ -161,7 +161,6 @@ def _read_study_run(
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Flatten nested tables into keys such as `coding.load`; lists become JSON."""
     for key, value in table.items():
         if isinstance(value, Mapping):
             yield from _flatten(value, f"{prefix}{key}.")
@@ -184,13 +183,14 @@ def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]
 @contextmanager
 def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
     # Make `import torch` fail; tensorboardX would spend 1.6 s and 219 MB on it for one type.
-    torch = sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
+    if hides_torch := "torch" not in sys.modules:
+        sys.modules["torch"] = None  # type: ignore[assignment]
     try:
         from tensorboardX import SummaryWriter
         from tensorboardX.proto.summary_pb2 import Summary
         from tensorboardX.summary import hparams
     finally:
-        if torch is None:
+        if hides_torch:
             del sys.modules["torch"]
 
     def log(rounds: int, values: dict[str, float]) -> None:

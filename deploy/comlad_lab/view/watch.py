@@ -130,7 +130,6 @@ def line_printer(as_json: bool) -> Show:
 
 
 def status_line(status: RunStatus) -> str:
-    """Summarize the run in one line, including stragglers and the device with the most faults."""
     layer = "tcp" if "tcp" in status.bytes["up"] else "message"
     up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
     parts = [f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}"]
@@ -178,7 +177,6 @@ def live_table(once: bool) -> Iterator[Show]:
 
 
 def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
-    """A table of the run, its traffic and its devices that fits the terminal."""
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
@@ -218,15 +216,15 @@ def _time_left(status: RunStatus) -> str:
 
 
 def _metrics(status: RunStatus) -> list[str]:
-    """The metrics, speed and latest checkpoint, if the server has sent them."""
-    speed, saved = status.rounds_per_second, status.checkpoint_round
     texts = [*map(printable, describe_metrics(status.metrics))]
-    texts += [] if speed is None else [f"{speed:.1f} rounds/s"]
-    return texts + ([] if saved is None else [f"checkpoint at round {saved}"])
+    if status.rounds_per_second is not None:
+        texts.append(f"{status.rounds_per_second:.1f} rounds/s")
+    if status.checkpoint_round is not None:
+        texts.append(f"checkpoint at round {status.checkpoint_round}")
+    return texts
 
 
 def _caught_texts(status: RunStatus) -> list[str]:
-    """One sentence for each of the first few excluded devices, and for the last rollback."""
     texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
     if len(texts) > 4:
         texts[3:] = [f"{len(texts) - 3} more devices excluded"]

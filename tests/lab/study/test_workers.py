@@ -71,12 +71,15 @@ def test_both_engines_give_the_same_model() -> None:
     assert "tcp" not in result.bytes["up"]
 
 
-def test_prints_the_warnings_of_one_run_per_variant(tmp_path: Path) -> None:
+def test_prints_the_warnings_of_one_run_per_variant(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     def outcome(rule: str, load: str, seed: int) -> RunResult:
         return RunResult(warnings=[f"{rule} rose by {seed}", "shared"])
 
-    shared, mean, median, more = made_up(study_of(tmp_path, AXES), outcome).warnings()
+    made_up(study_of(tmp_path, AXES), outcome).log_warnings()
 
+    shared, mean, median, more = caplog.messages
     assert shared == "8 of 8 runs, such as mean, d = 1, seed 0: shared"
     assert mean.endswith("mean rose by 0")
     assert median.endswith("median rose by 0")

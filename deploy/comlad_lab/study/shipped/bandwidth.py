@@ -37,7 +37,6 @@ def bandwidth_study(
     rounds: int | None = None,
     seed: int | None = None,
 ) -> Study:
-    """The study that the options of `comlad bandwidth` describe."""
     down = [] if downlink is None else [f"downlink={downlink}"]
     rates = [",".join([f"uplink={x}", *down]) for x in (uplink or "").split(",")]
     links = [*links, *(down if uplink is None else rates)]
@@ -73,7 +72,6 @@ def bandwidth_study(
 
 
 def _network(link: str) -> dict[str, Any]:
-    """The [network] table that a --link option describes."""
     with error_context("--link"):
         if link.endswith(".toml"):
             table, directory = read_toml(Path(link)).get("network"), Path(link).parent

@@ -23,7 +23,8 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     if as_json or not dashboard:
         finish_study(study, options, out, as_json, "comlad demo")
         return
-    with (page := local_dashboard()).served(None, out):
+    page = local_dashboard()
+    with page.served(None, out):
         print(f"Watch the runs at {page.url}\n", flush=True)
         finish_study(study, options, out, as_json, "comlad demo")
     jobs = Runner(study, out, options).jobs

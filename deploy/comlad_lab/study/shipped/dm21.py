@@ -11,7 +11,8 @@ from scipy.stats import linregress
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
 _DM21, _VR, _SGDM, _NAIVE = "Byz-DM21", "Byz-VR-DM21", "Byz-EF21-SGDM", "naive SGD"
-_ATTACKS, _MAIN = ("SF", "LF", "IPM", "ALIE"), ("SF", "ALIE")
+_ATTACKS = ("SF", "LF", "IPM", "ALIE")
+_MAIN = ("SF", "ALIE")  # the attacks of the claims that do not cover all four
 _WITHIN = 0.1
 
 _ROUNDS = (200, 400, 800, 1600)
@@ -45,7 +46,6 @@ def log_final_gradient(run: RunResult) -> float:
 
 
 def _relative_gradient(run: RunResult) -> float:
-    """The final ‖∇F‖² divided by the initial one."""
     return final_gradient(run) / run.metrics["gradient_norm"][0] ** 2
 
 
@@ -102,7 +102,6 @@ def claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def _compared(results: StudyResults, one: str, other: str) -> Comparison:
-    """Compare the final ‖∇F‖² of two methods by the geometric mean over the attacks."""
     logarithm = results.each(log_final_gradient)
     differences = {name: logarithm[name, one] - logarithm[name, other] for name in _ATTACKS}
     parts = ", ".join(f"{name} {math.exp(of.mean()):.2f}" for name, of in differences.items())
@@ -111,7 +110,6 @@ def _compared(results: StudyResults, one: str, other: str) -> Comparison:
 
 
 def batch_claims(results: StudyResults) -> Iterator[Claim]:
-    """The paper's claim that small batches suffice, and our claim about why."""
     final = results.each(final_gradient)
     ratio = {x: final[x, "b = 1"] / final[x, "all samples"] for x in (_DM21, _VR, "Byz-EF21-SGD")}
     yield Claim(
@@ -127,11 +125,11 @@ def batch_claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
-    """The LAD paper's claims about stateful methods, and our claim about combining both."""
     final = results.each(final_gradient)
     lad, both = "Com-LAD, d = 3", ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
-    # The factor by which redrawing the Byzantine devices increases ‖∇F‖², by method and attack.
-    larger = {(x, y): final[x, y, "redrawn"] / final[x, y, "fixed"] for x, y, _ in final}
+
+    def larger(name: str, attack: str) -> NDArray[np.float64]:
+        return final[name, attack, "redrawn"] / final[name, attack, "fixed"]
 
     def gain(attack: str, devices: str) -> Comparison:
         ratio = final[both[1], attack, devices] / final[lad, attack, devices]
@@ -142,12 +140,12 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
             "LAD paper: methods that use history suffer if the Byzantine devices are redrawn every "
             f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 + LAD is larger than with "
             "fixed Byzantine devices)",
-            *(Comparison(f"‖∇F‖² of {x}, fixed / redrawn", 1 / larger[x, attack]) for x in both),
+            *(Comparison(f"‖∇F‖² of {x}, fixed / redrawn", 1 / larger(x, attack)) for x in both),
         )
     yield Claim(
         "LAD paper: LAD, which has no state, is not affected (criterion: the final ‖∇F‖² is at "
         "most 25 % larger under either attack)",
-        *(Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {x}", larger[lad, x], 1.25) for x in _MAIN),
+        *(Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {x}", larger(lad, x), 1.25) for x in _MAIN),
     )
     yield Claim(
         "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with redrawn "
@@ -162,7 +160,6 @@ def root_mean_gradient(run: RunResult) -> float:
 
 
 def rate_claims(results: StudyResults) -> Iterator[Claim]:
-    """Check the number of rounds needed to reach ε, using the slope of log T against log ε."""
     epsilon = results.each(root_mean_gradient)
     for regime in ("λ = 0.1", "λ = 0.00056"):
         reached = {}
@@ -223,7 +220,6 @@ def _line(run: RunResult) -> tuple[float, float, float]:
 
 
 def linear_claims(results: StudyResults) -> Iterator[Claim]:
-    """Check for initial linear convergence under the PŁ condition."""
     r2, halves = results.each(straightness), results.each(lambda run: _line(run)[2])
     falls = results.each(smallest_relative_loss)
     for name in (_DM21, _VR):
@@ -238,9 +234,9 @@ def linear_claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def variance_claims(results: StudyResults) -> Iterator[Claim]:
-    """Check how the estimation error depends on η, and how much remains on non-IID data."""
     error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
-    dm21, vr = (np.array([error["IID", x, f"η = {y:g}"] for y in _MOMENTA]) for x in (_DM21, _VR))
+    dm21 = np.array([error["IID", _DM21, f"η = {eta:g}"] for eta in _MOMENTA])
+    vr = np.array([error["IID", _VR, f"η = {eta:g}"] for eta in _MOMENTA])
     slopes = np.array([_power(np.array(_MOMENTA), own) for own in vr.T])
     yield Claim(
         f"On IID data, the estimation error of {_VR} is proportional to η "

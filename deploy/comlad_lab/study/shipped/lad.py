@@ -1,6 +1,6 @@
 """The LAD paper's claims about Figures 4 to 6. Where it gives no criterion, we state our own."""
 
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -81,7 +81,7 @@ def fig5_claims(results: StudyResults) -> Iterator[Claim]:
     losses = Losses(results)
 
     def ratio(rule: str, at: str) -> NDArray[np.float64]:
-        return losses.ratio((at, f"LAD-{rule}"), (at, rule))
+        return losses.final[at, f"LAD-{rule}"] / losses.final[at, rule]
 
     def by_ratio(rule: str) -> Comparison:
         what = f"LAD-{rule} / {rule} at 0.1, divided by its value at 0"
@@ -144,7 +144,6 @@ def _mean_is_worst(
 
 
 def _load_difference(results: StudyResults) -> np.ndarray:
-    """The distance of LAD's load, as a fraction of DRACO's, from one half."""
     loads = []
     for table in ({"kind": "cyclic", "load": 20}, results.study.axes["method"]["DRACO"]["coding"]):
         coding = CODINGS.read(table)
@@ -160,17 +159,14 @@ def relative_loss(run: RunResult) -> float:
 
 
 class Losses:
-    """The initial and final losses of all methods, and comparisons between them."""
-
     def __init__(self, results: StudyResults) -> None:
         self.final = results.each("loss")
         self.initial = results.each(lambda run: run.metrics["loss"][0])
 
-    def ratio(self, above: Hashable, below: Hashable) -> NDArray[np.float64]:
+    def ratio(self, above: str, below: str) -> NDArray[np.float64]:
         return self.final[above] / self.final[below]
 
     def below(self, better: str, worse: str, reason: str = "", factor: float = 1.0) -> Comparison:
-        """Check that the loss of `better` is below `factor` times the loss of `worse`."""
         return Comparison(f"{better} / {worse}", self.ratio(better, worse), factor, reason)
 
     def same(self, method: str, target: str, tolerance: float) -> Comparison:
@@ -179,11 +175,14 @@ class Losses:
 
     def missing_decrease(self, near: str, target: str, part: float, reason: str) -> Comparison:
         """Check that `near` falls short of the loss decrease of `target` by less than `part`."""
-        reached = self.less_decrease(near, target, part)
-        return Comparison(f"1 − {reached.what}", 1 - reached.values, part, reason)
+        what = f"1 − decrease of {near} / decrease of {target}"
+        return Comparison(what, 1 - self._decrease_ratio(near, target), part, reason)
 
     def less_decrease(self, slow: str, fast: str, part: float) -> Comparison:
         """Check that `slow` achieves less than `part` times the loss decrease of `fast`."""
-        first, second = (self.initial[name] - self.final[name] for name in (slow, fast))
-        ratio = np.where(second > 0, first / second, np.nan)
-        return Comparison(f"decrease of {slow} / decrease of {fast}", ratio, part)
+        what = f"decrease of {slow} / decrease of {fast}"
+        return Comparison(what, self._decrease_ratio(slow, fast), part)
+
+    def _decrease_ratio(self, above: str, below: str) -> NDArray[np.float64]:
+        first, second = (self.initial[name] - self.final[name] for name in (above, below))
+        return np.where(second > 0, first / second, np.nan)

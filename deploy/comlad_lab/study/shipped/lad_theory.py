@@ -49,7 +49,6 @@ class Bounds:
 
     @property
     def applies(self) -> bool:
-        """True if the theorem applies for some step size: √(κ κ2) < 1/N."""
         return self.margin > 0
 
     def error_order(self) -> float:
@@ -104,8 +103,6 @@ class Fact(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TheoryFigure:
-    """The plot of a formula, with the paper's claims and our remarks."""
-
     key: str
     title: str
     setting: str
@@ -118,7 +115,6 @@ class TheoryFigure:
 
 
 def fig2() -> TheoryFigure:
-    """The error term as a function of δ, for d = 5."""
     bounds = [replace(_PAPER, delta=step / 20) for step in range(101)]
     errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
     feasible = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
@@ -140,7 +136,6 @@ def fig2() -> TheoryFigure:
 
 
 def fig3() -> TheoryFigure:
-    """The error term as a function of d, for δ = 0.5."""
     bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
     errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
     falls = _falls("The error term falls as d grows", "d", errors, (1, 20, 100))
@@ -167,7 +162,6 @@ def fig3() -> TheoryFigure:
 
 
 def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
-    """The rows of the CSV file."""
     return [
         {
             figure.variable: getattr(bound, figure.variable),
@@ -229,7 +223,6 @@ def _overhead() -> Fact:
 
 
 def _facts_without_compression() -> Iterator[Fact]:
-    """Compare LAD with robust aggregation without redundancy, using (35) and (36)."""
     errors = [replace(_PAPER, load=load).simplified_error() for load in _LOADS]
     helped = [load for load in _LOADS if errors[load - 1] < _PAPER.baseline_error()]
     yield Fact(

@@ -83,7 +83,6 @@ def index_page(out: Path) -> str:
 
 
 def study_files(figure: str, is_extended: bool) -> list[Path]:
-    """The study files of a figure; the extended ones have more curves."""
     first, *others = _STUDIES[figure]
     return [study_file(name) for name in (f"{first}-extended" if is_extended else first, *others)]
 

@@ -11,7 +11,6 @@ _UNEVEN = "α = 0.1"
 
 
 def claims(results: StudyResults) -> Iterator[Claim]:
-    """Check published results on non-IID data, and that the search finds stronger attacks."""
     accuracy, axes = results.each("accuracy"), results.study.axes
 
     def worst(rule: str, attacks: Iterable[str]) -> NDArray[np.float64]:

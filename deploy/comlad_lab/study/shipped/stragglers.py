@@ -16,7 +16,6 @@ def _final(run: RunResult) -> float:
 
 
 def claims(results: StudyResults) -> Iterator[Claim]:
-    """Compare each method that caches updates with waiting for all devices."""
     attacks = [x for x in results.study.axes.get("attack", ()) if x != "no attack"]
     plain = results.where(attack="no attack") if attacks else results
     final, speedup = plain.each(_final), 2 if attacks else 7
@@ -41,14 +40,12 @@ def claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def rate_claims(results: StudyResults) -> Iterator[Claim]:
-    """Compare the methods at the largest learning rate."""
     final = results.each(_final)
     gain = Comparison("accuracy of caching − waiting", final[_CACHE, "16"] - final[_WAIT, "16"], 0)
     yield Claim("At a high learning rate, caching is worse than waiting", gain)
 
 
 def sampling_claims(results: StudyResults) -> Iterator[Claim]:
-    """Compare cached updates with synchronous rounds under client sampling."""
     final = results.each(_final)
     gain = final[_CACHE, "IPM"] - final["synchronous", "IPM"]
     yield Claim("Caching lowers accuracy under IPM", Comparison("change, in points", gain, 0))
