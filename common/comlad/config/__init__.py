@@ -9,8 +9,20 @@ from comlad.config._checks import (
     require,
     unreadable,
 )
-from comlad.config._fields import read_fields, write_fields
-from comlad.config._imports import import_root, source_digests
+from comlad.config._fields import (
+    Decay,
+    FiniteFloat,
+    Fraction,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    PositiveInt32,
+    Probability,
+    Validated,
+    read_fields,
+    write_fields,
+)
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
     SERVER,
@@ -25,24 +37,14 @@ from comlad.config._keys import (
 from comlad.config._names import OptionParser, unknown
 from comlad.config._plugin_files import (
     DEVICE_ID,
+    import_root,
     is_reference,
     load_announced_references,
     load_references,
     loaded_function,
     referenced_files,
+    source_digests,
     without_directories,
-)
-from comlad.config._ranges import (
-    Decay,
-    FiniteFloat,
-    Fraction,
-    NonNegativeFloat,
-    NonNegativeInt,
-    PositiveFloat,
-    PositiveInt,
-    PositiveInt32,
-    Probability,
-    Validated,
 )
 from comlad.config._registry import Registry, has_shortcut, replaces_only
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments

@@ -1,5 +1,6 @@
 """Parse and validate the device IDs and addresses in command-line options."""
 
+import re
 from collections.abc import Iterable
 from ipaddress import ip_address
 from itertools import pairwise
@@ -18,7 +19,13 @@ def parse_ids(option: str, text: str) -> tuple[int, ...]:
 
 def parse_ranges(option: str, text: str) -> tuple[range, ...]:
     """Parse IDs like `parse_ids`, but return ranges and do not limit their size."""
-    ranges = [_parse_range(option, text, part) for part in text.split(",")]
+    ranges = []
+    for part in text.split(","):
+        found = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
+        if not found or max(map(int, found.groups("0"))) >= 2**31:
+            raise invalid(option, text, "must be a list of IDs such as 3 or 0,4-6")
+        ranges.append(range(int(found[1]), int(found[2] or found[1]) + 1))
+        require(bool(ranges[-1]), option, text, "must start each range with the smaller ID")
     ascending = sorted(ranges, key=lambda ids: ids.start)
     is_distinct = all(a.stop <= b.start for a, b in pairwise(ascending))
     require(is_distinct, option, text, "must list each ID only once")
@@ -61,17 +68,3 @@ def is_loopback(address: str) -> bool:
         return host == "localhost" or ip_address(host[1:-1] if is_bracketed else host).is_loopback
     except ValueError:
         return False
-
-
-def _parse_range(option: str, text: str, part: str) -> range:
-    first, dash, last = part.strip().partition("-")
-    if not _is_id(first) or (dash and not _is_id(last)):
-        raise invalid(option, text, "must be a list of IDs such as 3 or 0,4-6")
-    ids = range(int(first), int(last or first) + 1)
-    require(bool(ids), option, text, "must start each range with the smaller ID")
-    return ids
-
-
-def _is_id(text: str) -> bool:
-    # The length is checked first, because int() raises an error for thousands of digits.
-    return len(text) <= 10 and text.isascii() and text.isdigit() and int(text) < 2**31

@@ -43,7 +43,6 @@ def require(
 
 
 def unreadable(file: object, error: Exception) -> ConfigError:
-    """The error for a file or directory that cannot be read."""
     if isinstance(error, FileNotFoundError):
         return ConfigError(f"{file} does not exist", code="unreadable")
     reason = error.strerror if isinstance(error, OSError) else error

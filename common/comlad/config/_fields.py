@@ -1,19 +1,31 @@
 """Convert TOML tables to frozen dataclasses and back.
 
 The dataclass is the schema: its fields are the keys, with their types and defaults, and its
-`__post_init__` checks the values. An optional class variable RENAMED maps removed keys to their
-replacements. A field whose type is a dataclass is a nested table. That class may define its own
-`from_table(table)` and `to_table()`.
+`__post_init__` checks the values; `Validated` does that for the number types with a range. An
+optional class variable RENAMED maps removed keys to their replacements. A field whose type is a
+dataclass is a nested table. That class may define its own `from_table(table)` and `to_table()`.
 """
 
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import MISSING, fields, is_dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
+from inspect import get_annotations
+from math import inf, isfinite
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
-from comlad.config._checks import error_context, invalid
+from comlad.config._checks import error_context, invalid, require
 from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
@@ -21,15 +33,24 @@ T = TypeVar("T")
 # Resolving annotations would otherwise take most of the time of reading an experiment.
 _type_hints = lru_cache(256)(get_type_hints)
 
+PositiveInt = Annotated[int, lambda x: x >= 1, "must be at least 1"]
+PositiveInt32 = Annotated[int, lambda x: 1 <= x < 2**31, "must be from 1 to 2^31 − 1"]
+NonNegativeInt = Annotated[int, lambda x: x >= 0, "must be at least 0"]
+FiniteFloat = Annotated[float, isfinite, "must be a finite number"]
+PositiveFloat = Annotated[float, lambda x: 0 < x < inf, "must be a positive number"]
+NonNegativeFloat = Annotated[float, lambda x: 0 <= x < inf, "must be finite and at least 0"]
+Probability = Annotated[float, lambda x: 0 <= x <= 1, "must be in [0, 1]"]
+Fraction = Annotated[float, lambda x: 0 < x <= 1, "must be in (0, 1]"]
+Decay = Annotated[float, lambda x: 0 <= x < 1, "must be in [0, 1)"]
+
 
 def read_fields(
     cls: type[T], table: Mapping[str, object], also: Collection[str] = (), name: str = ""
 ) -> T:
     """Construct the dataclass `cls` from the keys of `table`.
 
-    Args:
-        also: Keys of the same table that the caller reads; listed in the error for an unknown key.
-        name: The name of the table in an experiment file; it improves the suggestion in that error.
+    The error for an unknown key also lists the keys in `also`, which the caller reads itself. It
+    makes better suggestions if it has the `name` of the table in an experiment file.
     """
     hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
@@ -106,3 +127,26 @@ def _describe(hint: Any) -> str:
         return "a table"
     words = {int: "an integer", float: "a number", str: "a string", bool: "true or false"}
     return words.get(hint, str(hint))
+
+
+class Validated:
+    """Checks the ranges of the fields. The `__post_init__` of a subclass must call this one."""
+
+    __slots__ = ()
+
+    def __post_init__(self) -> None:
+        for name, is_valid, requirement in _ranges(cast("Any", type(self))):
+            if (value := getattr(self, name)) is not None:
+                require(is_valid(value), name, value, requirement)
+
+
+@cache
+def _ranges(cls: Any) -> list[tuple[Any, ...]]:
+    """Each field's name, predicate and requirement; a redeclared field keeps its range."""
+    return [
+        (name, *metadata)
+        for base in reversed(cls.__mro__)
+        for name, hint in get_annotations(base).items()
+        for option in (hint, *get_args(hint))
+        if len(metadata := [*getattr(option, "__metadata__", ())]) == 2 and callable(metadata[0])
+    ]

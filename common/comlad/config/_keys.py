@@ -8,11 +8,8 @@ DIR/server/caught/                certificates revoked after a failed audit
 DIR/device-0/...                  for one device; DIR/devices-1-4/ for a host with several
 DIR/watcher/...                   for --keys of comlad watch
 
-The identity is a URI in the certificate's subject alternative names:
-
-    urn:comlad:server
-    urn:comlad:devices:0-4,7
-    urn:comlad:watcher
+The identity is a URI in the certificate's subject alternative names: urn:comlad:server,
+urn:comlad:watcher, or urn:comlad:devices:0-4,7.
 """
 
 from collections.abc import Iterable

@@ -6,12 +6,15 @@ local experiment files and options. `load_announced_references` handles the file
 announces by name and SHA-256, and searches only the --code directories. Lookups never execute a
 file, so a network message cannot make a process run code that its user did not provide.
 
-A file's identity includes the local files that it imports; see `_imports.py`.
+A file's identity includes the local files that it imports.
 """
 
+import ast
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import is_dataclass
+from functools import lru_cache
 from hashlib import sha256
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec
@@ -25,7 +28,6 @@ from types import ModuleType
 from typing import Any
 
 from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, read_file, require
-from comlad.config._imports import import_root, source_digests
 from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
@@ -36,6 +38,7 @@ _references: dict[type[Any], str] = {}
 
 # The placeholder for the device ID in the name of a data source.
 DEVICE_ID = "{device}"
+_INIT = "__init__.py"
 
 
 def is_reference(value: object) -> bool:
@@ -123,12 +126,10 @@ def _sources(tables: Any) -> list[tuple[Path, str, bytes]]:
     """The import root, relative name and digest of all files behind the references."""
     sources: list[tuple[Path, str, bytes]] = []
 
-    def add(key: str, reference: str) -> str:
-        path = Path(_split(key, reference)[0])
-        if path not in _modules:
+    def add(key: str, reference: str) -> None:
+        if (path := Path(_split(key, reference)[0])) not in _modules:
             raise _not_loaded(key, reference)
         sources.extend((import_root(path), *source) for source in _modules[path][0].items())
-        return reference
 
     _replace_references(tables, add)
     return sources
@@ -139,7 +140,7 @@ def _not_loaded(key: str, reference: str) -> ConfigError:
     return ConfigError(message, key=key, code="unknown-name")
 
 
-def _replace_references(tables: Any, replace: Callable[[str, str], str]) -> Any:
+def _replace_references(tables: Any, replace: Callable[[str, str], object]) -> Any:
     """Copy nested tables with `replace(key, reference)` in place of each reference."""
     if isinstance(tables, Mapping):
         return {
@@ -160,7 +161,6 @@ def _split(key: str, reference: str) -> tuple[str, str]:
 
 
 def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
-    """Find the file with this name and digest in the directories."""
     # Path.is_file would raise OSError for a name that is too long.
     found = [path for directory in directories if isfile(path := directory / file)]
     # A file in a subdirectory must belong to a package that the directory contains.
@@ -176,13 +176,9 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
 
 
 def _load(key: str, path: PurePath, name: str) -> str:
-    """Load a dataclass (if the key is `kind`) or a function, and return its absolute reference.
-
-    If the name in `data` contains {device}, one function per device is loaded.
-    """
+    """Return the absolute reference; a {device} in `data` loads one function per device."""
     path = Path(path).resolve()
-    module = _execute(path)
-    names = [name]
+    module, names = _execute(path), [name]
     if key == "data" and DEVICE_ID in name:
         numbered = (name.replace(DEVICE_ID, str(device)) for device in count())
         names = list(takewhile(lambda each: each in vars(module), numbered))
@@ -194,7 +190,6 @@ def _load(key: str, path: PurePath, name: str) -> str:
 
 
 def _member(key: str, path: Path, name: str) -> Any:
-    """Get a dataclass or function from a loaded file."""
     members = vars(module := _modules[path][1])
     fits, what = (_is_component, "dataclass") if key == "kind" else (callable, "function")
     if name not in members:
@@ -223,7 +218,10 @@ def _execute(path: Path) -> ModuleType:
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and error.name == "torch":
             raise ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed") from error
-        message = f"{path} cannot be loaded: {_describe_failure(error, path)}"
+        frames = walk_tb(error.__traceback__)
+        lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
+        place = f"line {lines[-1]}: " if lines else ""
+        message = f"{path} cannot be loaded: {place}{type(error).__name__}: {error}"
         if "relative import" in message:
             message += "; add an __init__.py to each directory of its package"
         raise ConfigError(message, code="unreadable") from error
@@ -246,7 +244,7 @@ def _run(path: Path, root: Path) -> ModuleType:
     """Execute a file, under its importable name if it has one."""
     parts = path.relative_to(root).with_suffix("").parts
     if path.parent != root:
-        if _import_spec(parts[0], root / parts[0] / "__init__.py") is None:
+        if _import_spec(parts[0], root / parts[0] / _INIT) is None:
             raise ImportError(f"a different package is also named {parts[0]}; rename one of them")
         return import_module(".".join(parts).removesuffix(".__init__"))
     if (spec := _import_spec(path.stem, path)) is None:
@@ -275,9 +273,49 @@ def _import_spec(name: str, path: Path) -> ModuleSpec | None:
     return spec if spec and spec.origin and Path(spec.origin).resolve() == path else None
 
 
-def _describe_failure(error: BaseException, path: Path) -> str:
-    """Describe an exception, with the number of the line in the file that raised it."""
-    frames = walk_tb(error.__traceback__)
-    lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
-    place = f"line {lines[-1]}: " if lines else ""
-    return f"{place}{type(error).__name__}: {error}"
+def import_root(path: Path) -> Path:
+    """The directory that contains a file's top-level package, or otherwise the file itself."""
+    if path.match("comlad_lab/study/shipped/*"):  # these plug-ins are used as standalone files
+        return path.parent
+    return next(x for x in path.parents if not (x.name.isidentifier() and isfile(x / _INIT)))
+
+
+def source_digests(path: Path) -> dict[str, bytes]:
+    """The SHA-256 of a file and of its direct and indirect imports, by path from `import_root`.
+
+    Every import statement counts, even inside a function. Files outside the root do not, nor do
+    other installed libraries.
+    """
+    root, digests, waiting = import_root(path), dict[str, bytes](), [path]
+    is_installed = root.name in ("site-packages", "dist-packages")
+    scope = root / path.relative_to(root).parts[0] if is_installed else root
+    while waiting:
+        file = waiting.pop()
+        name = file.is_relative_to(scope) and file.relative_to(root).as_posix()
+        if name and name not in digests:
+            digests[name] = sha256(text := read_file(file)).digest()
+            waiting += _module_files(root, file.relative_to(root).parent.parts)
+            for level, parts in _imports(text):
+                for start in file.parents[level - 1 : level] if level else (root, path.parent):
+                    waiting += _module_files(start, parts)
+    return digests
+
+
+def _module_files(start: Path, parts: tuple[str, ...]) -> Iterator[Path]:
+    """The files that importing a dotted name executes, including those of its packages."""
+    for part in parts:
+        yield from filter(isfile, (start / f"{part}.py", start / part / _INIT))
+        start /= part
+
+
+@lru_cache(256)
+def _imports(text: bytes) -> list[tuple[int, tuple[str, ...]]]:
+    """The number of leading dots and the dotted name of everything that a source imports."""
+    names = []
+    with suppress(SyntaxError, ValueError):  # executing the file reports the error
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, ast.Import):
+                names += [(0, alias.name) for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                names += [(node.level, f"{node.module or ''}.{alias.name}") for alias in node.names]
+    return [(level, tuple(name.strip(".").split("."))) for level, name in names]

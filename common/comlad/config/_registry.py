@@ -2,10 +2,7 @@
 
 A component, such as a compressor or an attack, is a frozen dataclass whose fields are its
 parameters. Each family of components has a registry. A kind names a built-in class, a class in a
-Python file ("./my_attack.py:Mirror"), or an entry point of an installed package:
-
-    [project.entry-points."comlad.aggregators"]
-    my-aggregator = "my_package:MyAggregator"
+Python file ("./my_attack.py:Mirror"), or an entry point of an installed package.
 """
 
 from collections.abc import Collection, Mapping
@@ -42,23 +39,17 @@ class Registry(Generic[T]):
         self.admitted: dict[str, type[T]] = {}  # custom classes known only to this process
 
     def kinds(self) -> list[str]:
-        """The sorted kinds of comlad and of installed packages."""
         return sorted({*self.builtin, *self._entry_points()})
 
     def shadowed(self) -> dict[str, str]:
         """The plug-in kinds that a built-in kind hides, each with the name of its package."""
-        entries = self._entry_points()
-        return {
-            kind: entries[kind].value.partition(":")[0].partition(".")[0]
-            for kind in sorted(entries.keys() & self.builtin)
-        }
+        entries = sorted(self._entry_points().items())
+        return {kind: x.module.partition(".")[0] for kind, x in entries if kind in self.builtin}
 
     def lookup(self, kind: str) -> type[T]:
         """The class of a kind; raises ConfigError if it is unknown or unusable."""
-        if kind in self.builtin:
-            return self.builtin[kind]
-        if kind in self.admitted:
-            return self.admitted[kind]
+        if known := self.builtin.get(kind) or self.admitted.get(kind):
+            return known
         if is_reference(kind):
             return self._checked(kind, loaded_class(kind))
         entries = self._entry_points()
@@ -73,11 +64,10 @@ class Registry(Generic[T]):
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
         """Construct a component from a table with its `kind`; `also` is as in `read_fields`."""
-        if "kind" not in table:
-            message = f"kind is missing; choose from {', '.join(self.kinds())}"
-            raise ConfigError(message, key="kind", code="missing")
-        if not isinstance(kind := table["kind"], str):
+        if not isinstance(kind := table.get("kind"), str):
             hint = f"choose from {', '.join(self.kinds())}"
+            if "kind" not in table:
+                raise ConfigError(f"kind is missing; {hint}", key="kind", code="missing")
             raise invalid("kind", kind, "must be a string", hint, code="wrong-type")
         parameters = {key: value for key, value in table.items() if key != "kind"}
         component = self.lookup(kind)
@@ -89,7 +79,9 @@ class Registry(Generic[T]):
 
     def admit(self, component: T) -> None:
         """Register an unlisted class, such as one from a notebook, as the kind "MODULE.CLASS"."""
-        if self._find_kind(component) is None:
+        try:
+            self.kind_of(component)
+        except ConfigError:
             kind = f"{type(component).__module__}.{type(component).__qualname__}"
             self.admitted[kind] = self._checked(kind, type(component))
 
@@ -111,12 +103,6 @@ class Registry(Generic[T]):
         return {"kind": self.kind_of(component), **write_fields(component)}
 
     def kind_of(self, component: T) -> str:
-        if (kind := self._find_kind(component)) is None:
-            message = f"{component!r} is not registered as one of the {self.family}"
-            raise ConfigError(message, key="kind", code="unknown-name")
-        return kind
-
-    def _find_kind(self, component: T) -> str | None:
         # Entry points come last, because reading them is slow.
         for kind, known in (self.builtin | self.admitted).items():
             if type(component) is known:
@@ -127,10 +113,10 @@ class Registry(Generic[T]):
             with suppress(ConfigError):  # an unrelated plug-in may be broken
                 if type(component) is self.lookup(kind):
                     return kind
-        return None
+        message = f"{component!r} is not registered as one of the {self.family}"
+        raise ConfigError(message, key="kind", code="unknown-name")
 
     def _checked(self, kind: str, component: object) -> type[T]:
-        """Return the class if it is a dataclass with all methods of the protocol."""
         with error_context(f"kind = {kind!r}:"):
             if not (isinstance(component, type) and is_dataclass(component)):
                 raise ConfigError(f"{component!r} is not a dataclass", code="wrong-type")
@@ -186,13 +172,9 @@ def _check_methods(component: type[Any], protocol: type[Any]) -> None:
             raise ConfigError(f"the class lacks {name}, which {interface} requires", code="missing")
         own = getattr(component, name, None)
         if isinstance(method, FunctionType) and isinstance(own, FunctionType):
-            arguments = ", ".join(signature(method).parameters)
             try:
                 signature(own).bind(*signature(method).parameters)
             except TypeError as error:
-                found = ", ".join(signature(own).parameters)
-                raise ConfigError(
-                    f"the class defines {name}({found}), but {interface} requires "
-                    f"{name}({arguments})",
-                    code="mismatch",
-                ) from error
+                found, wanted = (", ".join(signature(each).parameters) for each in (own, method))
+                message = f"the class defines {name}({found}), but {interface} requires"
+                raise ConfigError(f"{message} {name}({wanted})", code="mismatch") from error

@@ -10,6 +10,8 @@ from typing import Any
 from comlad.config._checks import read_file, require
 from comlad.errors import ConfigError
 
+_DROPS_PARAMETERS = "Changing a kind drops the parameters that the new kind lacks"
+
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file; raises ConfigError if it cannot be read or parsed."""
@@ -19,19 +21,13 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not valid TOML: {error}", code="unreadable") from error
 
 
-def add_change_options(
-    parser: ArgumentParser,
-    note: str = "Changing a kind drops the parameters that the new kind lacks",
-) -> None:
+def add_change_options(parser: ArgumentParser, note: str = _DROPS_PARAMETERS) -> None:
     """Add --set and --start-from, which both append to `set`; `note` extends the help."""
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="TABLE.KEY=VALUE",
-        help="override a setting of the experiment, such as coding.load=1; may be repeated. "
-        f"{note}; paths are relative to the experiment file",
+    text = (
+        "override a setting of the experiment, such as coding.load=1; may be repeated. "
+        f"{note}; paths are relative to the experiment file"
     )
+    parser.add_argument("--set", action="append", default=[], metavar="TABLE.KEY=VALUE", help=text)
     parser.add_argument(
         "--start-from",
         dest="set",
