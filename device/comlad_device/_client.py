@@ -32,8 +32,8 @@ from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
 from comlad.method import ScriptUpdate
 from comlad.privacy import NoisyGradients
-from comlad.process.congestion import AUTO
 from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
+from comlad.process.tcp import AUTO
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     PROCESS_KEY_BYTES,

@@ -23,10 +23,10 @@ from comlad.config import (
 )
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
-from comlad.process.congestion import CongestionControl, add_congestion_option
 from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
+from comlad.process.tcp import CongestionControl, add_congestion_option
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_device._diagnosis import warn_before_expiry
 from comlad_device._ledger import open_ledger

@@ -21,14 +21,13 @@ import grpc.aio
 
 from comlad.config import SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
-from comlad.process.congestion import AUTO, CongestionControl
 from comlad.process.grpc_settings import (
     KEEPALIVE_S,
     MAX_OUTAGE_S,
     RETRANSMISSIONS_S,
     keepalive_options,
 )
-from comlad.process.tcp import ConnectionIndex, TcpCounter
+from comlad.process.tcp import AUTO, CongestionControl, ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
 from comlad_device._proxy import proxy_for

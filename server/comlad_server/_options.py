@@ -7,7 +7,6 @@ from pathlib import Path
 
 from comlad.config import OptionParser, add_change_options, check_address, require
 from comlad.errors import ConfigError
-from comlad.process.congestion import AUTO, add_congestion_option
 from comlad.process.grpc_settings import (
     KEEPALIVE_S,
     MAX_OUTAGE_S,
@@ -15,6 +14,7 @@ from comlad.process.grpc_settings import (
     check_keepalive,
 )
 from comlad.process.logs import add_log_options
+from comlad.process.tcp import AUTO, add_congestion_option
 
 # The type of each placeholder in `_HELP`. An option without a placeholder is a switch.
 _TYPES = {"HOST:PORT": str, "DIR": Path, "FILE": Path, "K": int, "SECONDS": float}

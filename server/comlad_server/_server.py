@@ -14,8 +14,8 @@ import numpy as np
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared
 from comlad.problems import NO_BUFFERS
-from comlad.process.congestion import CongestionControl
 from comlad.process.signals import exit_in_time, handle_signals
+from comlad.process.tcp import CongestionControl
 from comlad.runs import RunReader, Totals, check_steps
 from comlad.session import Session
 from comlad.wire import encode_finished

@@ -17,9 +17,8 @@ from typing import Any
 from urllib.parse import unquote
 
 from comlad.errors import ConfigError
-from comlad.process.congestion import CongestionControl
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
-from comlad.process.tcp import ConnectionIndex, TcpCounter, normalize_address
+from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter, normalize_address
 from comlad.runs import ByteCount, Direction, MessagePart, Totals, Traffic
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb

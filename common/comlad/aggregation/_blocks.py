@@ -14,9 +14,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.process.cores import available_cores
 from comlad.process.memory import release
-from comlad.process.threads import fork_safe_pool
+from comlad.process.threads import available_cores, fork_safe_pool
 
 # The number of values in a block, and the width of a block with at most `_FEW` rows.
 BLOCK, WIDE = 2**17, 2**13

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+from functools import partial
 
 from comlad.config import require
 
@@ -21,23 +22,17 @@ def configure_grpc() -> None:
 
 
 def add_keepalive_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--keepalive",
-        type=float,
-        default=KEEPALIVE_S,
-        metavar="SECONDS",
-        help="interval between pings on an idle connection; use a third of the idle timeout of "
-        "any load balancer or firewall in between (default: %(default)g)",
+    add_seconds = partial(parser.add_argument, type=float, metavar="SECONDS")
+    keepalive = (
+        "interval between pings on an idle connection; use a third of the idle timeout of any load "
+        "balancer or firewall in between (default: %(default)g)"
     )
-    parser.add_argument(
-        "--max-outage",
-        type=float,
-        default=MAX_OUTAGE_S,
-        metavar="SECONDS",
-        dest="max_outage_s",
-        help="time without an answer after which a connection is closed; transfers then continue "
-        "on a new connection (default: %(default)g)",
+    add_seconds("--keepalive", default=KEEPALIVE_S, help=keepalive)
+    outage = (
+        "time without an answer after which a connection is closed; transfers then continue on a "
+        "new connection (default: %(default)g)"
     )
+    add_seconds("--max-outage", default=MAX_OUTAGE_S, dest="max_outage_s", help=outage)
 
 
 def check_keepalive(keepalive_s: float, max_outage_s: float) -> None:

@@ -8,32 +8,21 @@ from pythonjsonlogger.json import JsonFormatter
 
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--log-level",
-        default="info",
-        choices=["debug", "info", "warning", "error"],
-        help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--log-format",
-        default="text",
-        choices=["text", "json"],
-        help="text, or a JSON object per line (default: %(default)s)",
-    )
+    levels = ["debug", "info", "warning", "error"]
+    text = "minimum level of log messages; debug adds tracebacks (default: %(default)s)"
+    parser.add_argument("--log-level", default="info", choices=levels, help=text)
+    text = "text, or a JSON object per line (default: %(default)s)"
+    parser.add_argument("--log-format", default="text", choices=["text", "json"], help=text)
 
 
 def start_logging(level: str, form: str) -> None:
-    """Configure logging from --log-level and --log-format."""
-    text = "%(asctime)s %(levelname)s %(message)s"
-    logging.basicConfig(level=level.upper(), format=text)
+    logging.basicConfig(level=level.upper(), format="%(asctime)s %(levelname)s %(message)s")
     for client in ("httpx", "httpx2"):  # they log every request of a model download
         logging.getLogger(client).setLevel(logging.WARNING)
     if form == "json":
-        formatter = JsonFormatter(
-            "%(levelname)s %(name)s %(message)s",
-            rename_fields={"levelname": "level", "name": "logger"},
-            timestamp="time",
-        )
+        fields = "%(levelname)s %(name)s %(message)s"
+        names = {"levelname": "level", "name": "logger"}
+        formatter = JsonFormatter(fields, rename_fields=names, timestamp="time")
         for handler in logging.getLogger().handlers:
             handler.setFormatter(formatter)
 

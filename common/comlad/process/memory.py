@@ -30,11 +30,7 @@ _spool: Path | None = None
 
 
 def spool_to(directory: Path | None) -> None:
-    """Keep this process's large buffers in temporary files in a directory, or in memory if None.
-
-    Raises:
-        OSError: The directory is not writable.
-    """
+    """Keep large buffers in files in a directory, or in memory if None; may raise OSError."""
     global _spool  # noqa: PLW0603 (a setting of the process, like those of malloc)
     if directory is not None:
         _mapped_file(directory, 1).close()

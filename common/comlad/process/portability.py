@@ -17,11 +17,7 @@ def require_posix(feature: str, fix: str) -> None:
 
 
 def lock(path: Path) -> ExitStack:
-    """Lock an existing file or directory until the result is closed or the process exits.
-
-    Raises:
-        BlockingIOError: The path is already locked.
-    """
+    """Lock an existing path until the result is closed; raises BlockingIOError if it is locked."""
     with ExitStack() as stack:
         try:
             import fcntl

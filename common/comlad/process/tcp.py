@@ -1,30 +1,42 @@
-"""Find the TCP connections of gRPC, and read their kernel counters (TCP_INFO, Linux only).
+"""Find the TCP connections of gRPC, read their kernel counters, and tune them (Linux only).
 
 gRPC does not expose its sockets, so they are found among the open files by the peer's address.
 Descriptors are reused, so the index holds only hints: every result is verified on a duplicate.
 """
 
+import argparse
+import errno
 import os
 import socket
 import stat
 import struct
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import lru_cache, partial
 from ipaddress import ip_address
+from itertools import count, filterfalse
 from typing import NamedTuple
 from urllib.parse import unquote
+
+from comlad.config import is_loopback
+from comlad.errors import ConfigError
 
 Address = tuple[str, int]
 
 # The fields of `TcpInfo` in Linux's struct tcp_info, as of 4.19 (include/uapi/linux/tcp.h).
 _INFO = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
 _ESTABLISHED = 1
-# What a descriptor was when it was last examined: no connection, a connection, or a counted one.
-_UNKNOWN, _INDEXED, _COUNTED = range(3)
 # A quick search ends after this many closed descriptors.
 _MAX_GAPS = 32
+
+AUTO, SYSTEM = "auto", "system"
+# Without this limit the kernel accepts megabytes, which delay later messages on a slow link, and
+# are still sent after a run has counted its bytes.
+_MAX_UNSENT_BYTES = 2**16
+# Below this round-trip time, cubic recovers from loss quickly. On a virtual link without a rate
+# limit, BBR's pacing and the limit on unsent bytes made transfers 1.6 to 3 times as long.
+_LAN_RTT_US = 1000
 
 
 class TcpInfo(NamedTuple):
@@ -84,15 +96,14 @@ class TcpCounter:
 
 
 class ConnectionIndex:
-    """Finds the connections of this process in amortized constant time.
+    """Finds the connections of this process with few system calls.
 
     A new connection gets the lowest free descriptor, so a search starts with the lowest ones that
     are not known to be connections. It lists all open files only as a last resort.
     """
 
     def __init__(self) -> None:
-        self._descriptors: dict[Address, int] = {}  # of indexed connections, by peer
-        self._states = bytearray()  # by descriptor
+        self._peers: dict[int, Address] = {}  # by descriptor, when it was last examined
 
     def find(self, peer: str) -> TcpCounter | None:
         """Find the connection to a peer such as "ipv4:127.0.0.1:4711"; the caller must close it."""
@@ -101,59 +112,37 @@ class ConnectionIndex:
         if sys.platform != "linux" or family not in ("ipv4", "ipv6") or not port.isdigit():
             return None
         address = normalize_address(host.strip("[]")), int(port)
-        for _ in self._searches(address):
-            if (descriptor := self._descriptors.pop(address, None)) is not None:
-                # struct.error: the kernel is too old to have these counters.
-                with suppress(OSError, struct.error):
-                    return self._open(descriptor, address)
-        return None
+        return next(filter(None, map(self._open, self._candidates(address))), None)
 
     def find_by_port(self, port: int) -> TcpCounter | None:
         """Find the connection to a remote port on which data has arrived most recently."""
-        found: list[TcpCounter] = []
-        for descriptor in _open_descriptors():
-            self._descriptors.clear()
-            self._examine(descriptor)
-            for address in self._descriptors:
-                if address[1] == port and all(descriptor != x.socket.fileno() for x in found):
-                    with suppress(OSError, struct.error):
-                        found.append(self._open(descriptor, address))
+        self._examine_all()
+        descriptors = [each for each, peer in self._peers.items() if peer[1] == port]
+        found = list(filter(None, map(self._open, descriptors)))
         found.sort(key=lambda counter: (not counter.read().is_open, counter.read().idle_ms))
         for other in found[1:]:
             other.close()
         return found[0] if found else None
 
-    def _searches(self, address: Address) -> Iterator[None]:
-        """Update the index in steps of increasing cost, and yield when it is worth a look."""
-        yield
-        gaps = 0
-        for descriptor in self._with_state(_UNKNOWN):
-            gaps += not self._examine(descriptor)
-            if address in self._descriptors:
-                yield
-            if gaps > _MAX_GAPS:
-                break
-        self._descriptors.clear()
-        for descriptor in self._with_state(_INDEXED):
-            self._examine(descriptor)
-        yield
-        counted = list(self._with_state(_COUNTED))
-        for descriptor in _open_descriptors():
-            self._examine(descriptor)
-        self._set_state(_COUNTED, *counted)  # keeps them out of the cheaper searches
-        yield
+    def _candidates(self, address: Address) -> Iterator[int]:
+        """The descriptors that may be connected to an address, from searches of increasing cost."""
+        yield from [each for each, peer in self._peers.items() if peer == address]
+        gaps, unknown = 0, filterfalse(self._peers.__contains__, count())
+        while gaps <= _MAX_GAPS:
+            gaps += not self._examine(descriptor := next(unknown))
+            if self._peers.get(descriptor) == address:
+                yield descriptor
+        self._examine_all()
+        yield from [each for each, peer in self._peers.items() if peer == address]
 
-    def _with_state(self, state: int) -> Iterator[int]:
-        """The descriptors with a state in ascending order; unknown ones continue without end."""
-        descriptor = -1
-        while (descriptor := self._states.find(state, descriptor + 1)) >= 0:
-            yield descriptor
-        while state == _UNKNOWN:
-            yield len(self._states)  # examining it extends the states
+    def _examine_all(self) -> None:
+        self._peers.clear()
+        with suppress(OSError):  # /proc is unavailable
+            for name in os.listdir("/proc/self/fd"):
+                self._examine(int(name))
 
     def _examine(self, descriptor: int) -> bool:
         """Index a descriptor if it is a connection; return whether it is open."""
-        self._set_state(_UNKNOWN, descriptor)
         try:
             is_socket = stat.S_ISSOCK(os.fstat(descriptor).st_mode)
         except OSError:
@@ -162,38 +151,28 @@ class ConnectionIndex:
             with suppress(OSError):  # it is not connected, or has just been closed
                 borrowed = socket.socket(fileno=descriptor)
                 try:
-                    self._descriptors[_peer_of(borrowed)] = descriptor
+                    self._peers[descriptor] = _peer_of(borrowed)
                 finally:
                     borrowed.detach()
-                self._set_state(_INDEXED, descriptor)
         return True
 
-    def _open(self, descriptor: int, address: Address) -> TcpCounter:
-        """Count a connection; raises OSError if the descriptor is no longer connected to it."""
-        # The family only sizes the buffer for addresses, so IPv6 also covers IPv4.
-        duplicate = socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM)
-        both = descriptor, duplicate.fileno()
-        try:
-            if _peer_of(duplicate) != address:
-                raise ConnectionError("the descriptor was reused")
-            counter = TcpCounter(duplicate, partial(self._set_state, _UNKNOWN, *both))
-        except BaseException:
-            duplicate.close()
-            raise
-        self._set_state(_COUNTED, *both)
-        return counter
+    def _open(self, descriptor: int) -> TcpCounter | None:
+        """Count an indexed connection; None if the descriptor has been closed or reused."""
+        address = self._peers.pop(descriptor, None)
+        with suppress(OSError, struct.error), ExitStack() as stack:  # struct.error: an old kernel
+            # The family only sizes the buffer for addresses, so IPv6 also covers IPv4.
+            duplicate = socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM)
+            if (peer := _peer_of(stack.enter_context(duplicate))) == address:
+                both = descriptor, duplicate.fileno()
+                counter = TcpCounter(duplicate, partial(self._forget, both))
+                self._peers |= dict.fromkeys(both, peer)
+                stack.pop_all()
+                return counter
+        return None
 
-    def _set_state(self, state: int, *descriptors: int) -> None:
+    def _forget(self, descriptors: tuple[int, int]) -> None:
         for descriptor in descriptors:
-            self._states += bytes(max(descriptor + 1 - len(self._states), 0))
-            self._states[descriptor] = state
-
-
-def _open_descriptors() -> list[int]:
-    """The open descriptors of this process; none if /proc is unavailable."""
-    with suppress(OSError):
-        return list(map(int, os.listdir("/proc/self/fd")))
-    return []
+            self._peers.pop(descriptor, None)
 
 
 def _peer_of(connection: socket.socket) -> Address:
@@ -209,3 +188,58 @@ def normalize_address(host: str) -> str:
     """The canonical form of an IP address: IPv4 for an IPv4-mapped IPv6 address."""
     address = ip_address(host.partition("%")[0])
     return str(getattr(address, "ipv4_mapped", None) or address)
+
+
+class CongestionControl:
+    """Applies the --congestion option; raises ConfigError if it names an unavailable algorithm.
+
+    Cubic, the default of most systems, takes every lost packet as a sign of congestion, and is
+    therefore slow on lossy links. BBR measures the rate instead (Cardwell et al., ACM Queue 2016).
+    """
+
+    def __init__(self, choice: str = AUTO) -> None:
+        self._choice = choice
+        self.warnings: list[str] = []  # why "auto" could not select BBR; at most one entry
+        if choice not in (AUTO, SYSTEM):
+            with socket.socket() as probe:
+                if problem := _select(choice, probe):
+                    message = f"--congestion {choice} is unavailable: {problem}"
+                    raise ConfigError(message, key="--congestion", code="unavailable")
+
+    def apply(self, tcp: TcpCounter | None, address: str) -> str | None:
+        """Tune the connection to HOST:PORT, and return a warning on the first failure."""
+        is_far = not is_loopback(address)
+        if tcp and (is_far := tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US):
+            tcp.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+        if self._choice == SYSTEM or (self._choice == AUTO and not is_far):
+            return None
+        name = "bbr" if self._choice == AUTO else self._choice
+        problem = _select(name, None if tcp is None else tcp.socket)
+        if problem is None or self.warnings:
+            return None
+        effect = f"cannot use TCP congestion control {name}, so packet loss slows transfers"
+        self.warnings.append(f"{effect}: {problem}, or pass --congestion system")
+        return self.warnings[0]
+
+
+def _select(name: str, connection: socket.socket | None) -> str | None:
+    """Set the algorithm of a socket; if that fails, return the problem and its fix."""
+    if sys.platform != "linux":
+        return "only Linux lets a program choose the algorithm; use a Linux host"
+    try:
+        if connection is not None:  # otherwise it has already closed, or is shared
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name.encode())
+    except OSError as error:
+        if error.errno == errno.EPERM:
+            return "it is not allowed; add it to the sysctl net.ipv4.tcp_allowed_congestion_control"
+        return f"the kernel does not provide it; run sudo modprobe tcp_{name} on the host"
+    return None
+
+
+def add_congestion_option(parser: argparse.ArgumentParser) -> None:
+    text = (
+        "TCP congestion control for the data that this program sends: 'auto' selects BBR for peers "
+        "at least 1 ms away, 'system' keeps the system's default, and a name such as 'cubic' "
+        "selects that algorithm (default: %(default)s)"
+    )
+    parser.add_argument("--congestion", default=AUTO, metavar="NAME", help=text)

@@ -1,4 +1,4 @@
-"""Thread pools that survive a fork, and PyTorch's thread count."""
+"""Thread pools that survive a fork, PyTorch's thread count, and the cores available to them."""
 
 import os
 import sys
@@ -46,3 +46,12 @@ def restoring_torch_threads() -> Iterator[None]:
     finally:
         for count in before or _original_torch_threads:
             sys.modules["torch"].set_num_threads(count)
+
+
+def available_cores() -> int:
+    return len(usable_cores())
+
+
+def usable_cores() -> list[int]:
+    affinity = getattr(os, "sched_getaffinity", None)  # missing on macOS
+    return sorted(affinity(0)) if affinity else list(range(os.cpu_count() or 1))

@@ -12,7 +12,7 @@ from pathlib import Path
 from comlad.config import invalid, require
 from comlad.errors import ConfigError
 from comlad.experiment import experiment_warnings
-from comlad.process.cores import available_cores
+from comlad.process.threads import available_cores
 from comlad_deploy.files import writing
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform

@@ -24,7 +24,7 @@ from comlad.config import invalid
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
 from comlad.experiment import Prepared, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
-from comlad.process.cores import usable_cores
+from comlad.process.threads import usable_cores
 from comlad.session import Simulation
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.run import RunSettings, run_prepared, with_local_data

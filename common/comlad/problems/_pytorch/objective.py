@@ -30,8 +30,7 @@ from comlad.problems._pytorch.huggingface import savable_submodule, save_full_mo
 from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import Batch, SampleObjective
-from comlad.process.cores import available_cores
-from comlad.process.threads import fork_safe_pool, use_torch_threads
+from comlad.process.threads import available_cores, fork_safe_pool, use_torch_threads
 
 T = TypeVar("T")
 
