@@ -30,16 +30,8 @@ from comlad.engine import (
     plan_round,
 )
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
-from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
-from comlad.runs import (
-    Participation,
-    RunReader,
-    metrics_to_json,
-    model_sha256,
-    printable,
-    reading,
-    summarize_audits,
-)
+from comlad.experiment import Prepared, prepare, read_experiment, read_start
+from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Replay, Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
@@ -112,7 +104,7 @@ def _has_totals(run: RunReader) -> bool:
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
         "accepted": sum(totals.replies["accepted"]),
-        "audit": summarize_audits(totals, load),
+        "audit": totals.audit_summary(load),
     }
     found = summary | {"loss": summary["loss"]["final"]}
     return all(found[key] == value for key, value in expected.items())
@@ -204,7 +196,7 @@ def _is_planned(case: Case, prepared: Prepared, earlier: Sequence[Participation]
         return plan_round(prepared.method, ServerState(round, stated.model, sent=sent))
 
     plan = drawn(stated.round)
-    if reassigns_subsets(prepared.experiment):
+    if prepared.experiment.reassigns_subsets:
         reassignment = Reassignment(prepared.roster(), prepared.data.copies)
         for round, each in enumerate(earlier):
             reassignment.reassigned(drawn(round))

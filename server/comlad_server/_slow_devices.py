@@ -55,7 +55,7 @@ class SlowDevices:
 
     def warnings(self, totals: Totals) -> list[str]:
         """Explain why devices were missing in most of their rounds, with one line per cause."""
-        # `staleness_warnings` covers the devices that are too slow for the grace period.
+        # The run's summary covers the devices that are too slow for the grace period.
         rare = [
             i for i in totals.rarely_counted() if totals.needed_staleness[i] <= self._max_staleness
         ]

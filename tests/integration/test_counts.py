@@ -17,7 +17,7 @@ from stranger import Stranger
 
 from comlad.experiment import prepare, read_experiment
 from comlad.results import load
-from comlad.runs import FAULTS
+from comlad.runs._totals import FAULTS
 from comlad.session import Session
 from comlad.v1.training_pb2 import TrainRequest
 from comlad_lab.cli import main as comlad

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from comlad.runs import FAULTS, readable_bytes
+from comlad.runs import readable_bytes
+from comlad.runs._totals import FAULTS
 from comlad_lab.text import describe_faults, describe_summary, with_error
 
 SUMMARY: dict[str, Any] = {

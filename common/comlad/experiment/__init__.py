@@ -1,11 +1,14 @@
 """Experiments: read, validate and write their files, and load their data."""
 
-from comlad.experiment._compatibility import CONFLICTS, Conflict, Setup, check_compatibility
-from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._features.audits import reassigns_subsets
-from comlad.experiment._features.device_data import HeldOutEvaluator, secrets_of
-from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
-from comlad.experiment._prepare import prepare
+from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
+from comlad.experiment._experiment import Experiment, ExternalAttack, secrets_of
+from comlad.experiment._features import HeldOutEvaluator
+from comlad.experiment._prepare import (
+    prepare,
+    with_device_data,
+    with_earlier_scales,
+    with_stated_scales,
+)
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._start import model_file, read_start, read_start_buffers
@@ -26,7 +29,6 @@ from comlad.experiment._warnings import experiment_warnings, run_warnings
 __all__ = [
     "CONFLICTS",
     "PRESETS",
-    "Conflict",
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",
@@ -46,7 +48,6 @@ __all__ = [
     "read_experiment_file",
     "read_start",
     "read_start_buffers",
-    "reassigns_subsets",
     "run_warnings",
     "secrets_of",
     "with_device_data",

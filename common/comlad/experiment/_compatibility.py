@@ -5,7 +5,7 @@ docs/reference/compatibility.md is generated from it. Combinations that work but
 not listed here; they get a warning.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from comlad.aggregation import Aggregation, UsesTrustedDevice
@@ -40,17 +40,25 @@ class Setup(NamedTuple):
     devices: Devices = Devices(1)
     aggregator: Aggregation | None = None
     evaluation: Evaluation = Evaluation()
-    runner: Runner | None = None
     attack_target: AttackTarget | None = None
+    runner: Runner | None = None
     has_buffers: bool = False  # known only once the model has been built
 
 
 class Feature(NamedTuple):
-    """A property of a run: its name in messages, the setting that causes it, and its test."""
+    """A property of a run: its name in messages, and its test.
+
+    `setting` is the key of the error if the feature comes first in a conflict. It is needed only if
+    the name does not start with "[table] key".
+    """
 
     name: str
-    key: str
     applies: Callable[[Setup], object]
+    setting: str = ""
+
+    @property
+    def key(self) -> str:
+        return self.setting or ".".join(word.strip("[]") for word in self.name.split()[:2])
 
 
 class Conflict(NamedTuple):
@@ -74,153 +82,131 @@ def check_compatibility(setup: Setup) -> None:
             raise ConfigError(str(row), key=row.a.key, code="conflict")
 
 
-def _conflicts(kind: str, table: Mapping[tuple[Feature, Feature], str]) -> list[Conflict]:
-    return [Conflict(kind, a, b, *text.split("; ", 1)) for (a, b), text in table.items()]
-
-
-def _setting(name: str, applies: Callable[[Setup], object]) -> Feature:
-    """A feature whose name starts with its key, as in "[table] key = value"."""
-    return Feature(name, ".".join(word.strip("[]") for word in name.split()[:2]), applies)
-
-
-def _is_omniscient(setup: Setup) -> bool:
-    return getattr(setup.attack, "uses_honest_vectors", False)
-
-
 def _targets_messages(setup: Setup) -> bool:
     target = setup.attack_target or default_target(setup.estimator)
     return setup.attack is not None and target == "message"
 
 
-_AUDIT = _setting("[audit]", lambda s: s.audited)
-_PATIENCE = _setting("[evaluation] patience", lambda s: s.evaluation.patience)
-_PRIVACY = _setting("[privacy]", lambda s: s.privacy)
-_PROTECTED = _setting(
-    '[privacy] mode = "protected"', lambda s: s.privacy and s.privacy.is_protected
-)
+_AUDIT = Feature("[audit]", lambda s: s.audited)
+_PATIENCE = Feature("[evaluation] patience", lambda s: s.evaluation.patience)
+_PRIVACY = Feature("[privacy]", lambda s: s.privacy)
+_PROTECTED = Feature('[privacy] mode = "protected"', lambda s: s.privacy and s.privacy.is_protected)
 _PRIVATE_DATA = Feature(
     "[privacy] for the devices' own data",
-    "privacy.mode",
     lambda s: s.privacy and s.privacy.mode != "simulated" and is_on_devices(s.problem),
+    "privacy.mode",
 )
-_OWN_DATA = _setting('[problem] data = "devices"', lambda s: is_on_devices(s.problem))
-_GPU = Feature("a GPU", "problem.device", lambda s: getattr(s.problem, "device", "cpu") != "cpu")
-_ALL_CORES = _setting("[problem] all_cores", lambda s: getattr(s.problem, "all_cores", False))
+_OWN_DATA = Feature('[problem] data = "devices"', lambda s: is_on_devices(s.problem))
+_GPU = Feature("a GPU", lambda s: getattr(s.problem, "device", "cpu") != "cpu", "problem.device")
+_ALL_CORES = Feature("[problem] all_cores", lambda s: getattr(s.problem, "all_cores", False))
 _BUFFERS = Feature(
     "a model with BatchNorm statistics or other trained buffers",
-    "problem.model",
     lambda s: s.has_buffers,
+    "problem.model",
 )
-_HONEST_SPLIT = _setting(
+_HONEST_SPLIT = Feature(
     '[problem] split_among = "honest"',
     lambda s: getattr(s.problem, "split_among", None) == "honest",
 )
-_WEIGHTS = _setting('[problem] weights = "samples"', lambda s: weights_by_samples(s.problem))
+_WEIGHTS = Feature('[problem] weights = "samples"', lambda s: weights_by_samples(s.problem))
 # Privacy uses allowlists, so a new component is refused until it has been reviewed. A custom
 # problem is checked later, once its objective exists.
 _UNCLIPPED = Feature(
     "a problem without per-sample gradient clipping",
-    "problem.kind",
     lambda s: PROBLEMS.kind_of(s.problem) in PROBLEMS.builtin.keys() - PRIVATE_PROBLEMS,
+    "problem.kind",
 )
 _UNREVIEWED = Feature(
     "a variance-reduced or custom estimator",
-    "estimator.kind",
     lambda s: ESTIMATORS.kind_of(s.estimator) not in PRIVATE_ESTIMATORS,
+    "estimator.kind",
 )
 _SHARED = Feature(
-    "[coding] with redundant or redrawn tasks", "coding", lambda s: s.coding != Cyclic(1, "fixed")
+    "[coding] with redundant or redrawn tasks", lambda s: s.coding != Cyclic(1, "fixed"), "coding"
 )
-_UNSHARED = Feature("coding.load = 1 and fixed tasks", "coding", lambda s: not _SHARED.applies(s))
-_DRACO = Feature("DRACO", "coding.kind", lambda s: isinstance(s.coding, DecodableCoding))
-_MINIBATCHES = _setting("[sampling] batch_size", lambda s: s.batch_size)
-_LOCAL_STEPS = _setting("[local] steps > 1", lambda s: s.local.steps > 1)
-_BUDGET = _setting("[local] budget_s", lambda s: s.local.budget_s)
-_OPTIMIZER = _setting("[local] optimizer", lambda s: s.local.optimizer)
-_OWN_MODEL = _setting('[estimator] into = "model"', lambda s: keeps_own_model(s.estimator))
+_UNSHARED = Feature("coding.load = 1 and fixed tasks", lambda s: not _SHARED.applies(s), "coding")
+_DRACO = Feature("DRACO", lambda s: isinstance(s.coding, DecodableCoding))
+_MINIBATCHES = Feature("[sampling] batch_size", lambda s: s.batch_size)
+_LOCAL_STEPS = Feature("[local] steps > 1", lambda s: s.local.steps > 1)
+_BUDGET = Feature("[local] budget_s", lambda s: s.local.budget_s)
+_OPTIMIZER = Feature("[local] optimizer", lambda s: s.local.optimizer)
+_OWN_MODEL = Feature('[estimator] into = "model"', lambda s: keeps_own_model(s.estimator))
 _REPLICATED = Feature(
-    "an estimator whose state the server mirrors",
-    "estimator.kind",
-    lambda s: s.estimator.replicated,
+    "an estimator whose state the server mirrors", lambda s: s.estimator.replicated
 )
-_ON_MESSAGES = _setting('[attack] replaces = "message"', _targets_messages)
-_STATEFUL = Feature("a stateful estimator", "estimator.kind", lambda s: any(s.estimator.state_size))
+_ON_MESSAGES = Feature('[attack] replaces = "message"', _targets_messages)
+_STATEFUL = Feature("a stateful estimator", lambda s: any(s.estimator.state_size), "estimator.kind")
 _VARIANCE_REDUCED = Feature(
     "a variance-reduced estimator",
-    "estimator.kind",
     lambda s: s.estimator.uses_last_model or s.estimator.full_round_probability,
+    "estimator.kind",
 )
 _MARINA = Feature(
     "byz-vr-marina",
-    "estimator.kind",
     lambda s: s.estimator.uses_previous or s.estimator.sends_uncompressed(True, False),
 )
 _RANDOM = Feature(
     "a compressor with per-device randomness",
-    "compressor",
     lambda s: preserved_structure(s.compressor) == "nothing",
+    "compressor",
 )
-_SEEDED = _setting('[compressor] index = "seeded"', lambda s: mask_scope(s.compressor) == "device")
+_SEEDED = Feature('[compressor] index = "seeded"', lambda s: mask_scope(s.compressor) == "device")
 _TRUSTED = Feature(
     "an aggregator with a trusted device",
-    "aggregator.kind",
     lambda s: s.aggregator and isinstance(s.aggregator.rule, UsesTrustedDevice),
 )
-_COMMAND = _setting("[attack] command", lambda s: hasattr(s.attack, "command"))
-_OMNISCIENT = Feature("an omniscient attack", "attack.kind", _is_omniscient)
+_COMMAND = Feature("[attack] command", lambda s: hasattr(s.attack, "command"))
+_OMNISCIENT = Feature(
+    "an omniscient attack", lambda s: getattr(s.attack, "uses_honest_vectors", False), "attack.kind"
+)
 _OMNISCIENT_ON_STATE = Feature(
     "an omniscient attack on stateful devices",
-    "attack.kind",
-    lambda s: _is_omniscient(s) and StateLayout(s.estimator, s.local.optimizer).on_devices,
+    lambda s: _OMNISCIENT.applies(s) and StateLayout(s.estimator, s.local.optimizer).on_devices,
 )
 _OMNISCIENT_ON_MESSAGES = Feature(
     "an omniscient attack on compressed messages",
-    "attack.kind",
-    lambda s: _is_omniscient(s) and _targets_messages(s),
+    lambda s: _OMNISCIENT.applies(s) and _targets_messages(s),
 )
-_REDRAW = _setting("[devices] redraw", lambda s: s.devices.redraw)
-_PER_ROUND = _setting("[devices] per_round", lambda s: s.devices.per_round)
-_CACHE = _setting("[devices] max_staleness", lambda s: s.devices.max_staleness)
+_REDRAW = Feature("[devices] redraw", lambda s: s.devices.redraw)
+_PER_ROUND = Feature("[devices] per_round", lambda s: s.devices.per_round)
+_CACHE = Feature("[devices] max_staleness", lambda s: s.devices.max_staleness)
 _AUDITED_STATE = Feature(
     "[audit] with private device state, such as a momentum",
-    "audit",
     lambda s: s.audited and needs_commitments(StateLayout(s.estimator, s.local.optimizer)),
 )
-_INCREMENTS = Feature("ef14", "estimator.kind", lambda s: isinstance(s.estimator, Ef14))
-_ROSDHB = Feature("rosdhb", "estimator.kind", lambda s: isinstance(s.estimator, RoSdhb))
+_INCREMENTS = Feature("ef14", lambda s: isinstance(s.estimator, Ef14))
+_ROSDHB = Feature("rosdhb", lambda s: isinstance(s.estimator, RoSdhb))
 _COMMON_MASK = Feature(
-    "a mask that all devices share", "compressor", lambda s: mask_scope(s.compressor) == "round"
+    "a mask that all devices share", lambda s: mask_scope(s.compressor) == "round"
 )
-_SAMPLES = _setting("[devices] samples", lambda s: s.devices.samples)
-_CAP = _setting("[devices] cap", lambda s: s.devices.cap)
-_TOLERATED_WEIGHT = _setting(
+_SAMPLES = Feature("[devices] samples", lambda s: s.devices.samples)
+_CAP = Feature("[devices] cap", lambda s: s.devices.cap)
+_TOLERATED_WEIGHT = Feature(
     "[devices] tolerate as a fraction of the samples",
     lambda s: isinstance(s.devices.tolerate, float) and weights_by_samples(s.problem),
 )
-_GRADIENT_METRICS = _setting("[evaluation] gradients", lambda s: s.evaluation.gradients)
-_SCRIPTS = _setting('[problem] kind = "external"', lambda s: isinstance(s.problem, External))
-_SCRIPT_COMMAND = _setting("[devices] command", lambda s: s.devices.command)
-_LOCAL = _setting("[local]", lambda s: s.local != Local())
-_MODEL_CHANGES = _setting(
+_GRADIENT_METRICS = Feature("[evaluation] gradients", lambda s: s.evaluation.gradients)
+_SCRIPTS = Feature('[problem] kind = "external"', lambda s: isinstance(s.problem, External))
+_SCRIPT_COMMAND = Feature("[devices] command", lambda s: s.devices.command)
+_LOCAL = Feature("[local]", lambda s: s.local != Local())
+_MODEL_CHANGES = Feature(
     "[local] optimizer or a training script", lambda s: _OPTIMIZER.applies(s) or _SCRIPTS.applies(s)
 )
 _ON_DATA = Feature(
     "an attack on the data or its gradients",
-    "attack.kind",
     lambda s: isinstance(s.attack, PoisonsData) or getattr(s.attack, "uses_gradients", False),
+    "attack.kind",
 )
 _SCRIPT_PROCESSES = Feature(
     "training scripts in separate device processes",
-    "--engine",
     lambda s: _SCRIPTS.applies(s) and s.runner in ("processes", "kubernetes"),
 )
 _UNKNOWN_WEIGHTS = Feature(
     "training scripts in asynchronous rounds",
-    "devices.max_staleness",
     lambda s: _SCRIPTS.applies(s) and s.devices.max_staleness and not s.devices.samples,
 )
-_INPROCESS = Feature("the in-process engine", "--engine", lambda s: s.runner == "inprocess")
-_KUBERNETES = Feature("comlad kubernetes", "", lambda s: s.runner == "kubernetes")
+_INPROCESS = Feature("the in-process engine", lambda s: s.runner == "inprocess")
+_KUBERNETES = Feature("comlad kubernetes", lambda s: s.runner == "kubernetes")
 
 _ONE_GRADIENT = "privacy accounting covers only one gradient per record and round"
 _TWO_MODELS = "it compares the gradients at two models, which local steps do not provide"
@@ -339,8 +325,9 @@ _REQUIRED = {
     'difference; set estimator.into = "update"',
 }
 
-CONFLICTS = (
-    *_conflicts("impossible", _IMPOSSIBLE),
-    *_conflicts("not implemented", _NOT_IMPLEMENTED),
-    *_conflicts("required", _REQUIRED),
+_TABLES = {"impossible": _IMPOSSIBLE, "not implemented": _NOT_IMPLEMENTED, "required": _REQUIRED}
+CONFLICTS = tuple(
+    Conflict(kind, a, b, *text.split("; ", 1))
+    for kind, table in _TABLES.items()
+    for (a, b), text in table.items()
 )

@@ -1,13 +1,16 @@
-"""Refuse custom components whose overridden methods or state a run would silently ignore."""
+"""Refuse custom components with faults that would go unnoticed in a run."""
+
+from typing import Any
 
 import numpy as np
 
-from comlad.compression import chain_stages
+from comlad.compression import Buffer, Compressor, Draws, chain_stages, matches_its_bytes
 from comlad.config import error_context, replaces_only
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator, LocalGradient, ServerContext
 from comlad.experiment._experiment import Experiment
 from comlad.problems import Objective
+from comlad.rng import Stream, run_generator
 
 
 def check_custom_components(experiment: Experiment, objective: Objective) -> None:
@@ -33,11 +36,8 @@ def check_custom_components(experiment: Experiment, objective: Objective) -> Non
 
 def _require_both(component: object, method: str, used: str, when: str = "in most runs") -> None:
     if replaces_only(type(component), method, used):
-        raise ConfigError(
-            f"{type(component).__name__} overrides {method} but not {used}, which is called "
-            f"instead {when}; override both",
-            code="missing",
-        )
+        message = f"{type(component).__name__} overrides {method} but not {used}, which is called"
+        raise ConfigError(f"{message} instead {when}; override both", code="missing")
 
 
 def _check_state(estimator: Estimator, objective: Objective, width: int) -> None:
@@ -49,12 +49,30 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
     _, server = estimator.reconstruct(vector, {}, ServerContext())
     size = estimator.state_size
     if len(server) > size.server or len(device) > size.device:
-        raise ConfigError(
-            f"declares state_size = {size}, but keeps more vectors; declare "
-            f"StateSize(server={len(server)}, device={len(device)})",
-            code="mismatch",
-        )
+        fix = f"declare StateSize(server={len(server)}, device={len(device)})"
+        message = f"declares state_size = {size}, but keeps more vectors; {fix}"
+        raise ConfigError(message, code="mismatch")
     first, later = (estimator.sends_uncompressed(False, first) for first in (True, False))
     if first != later and not any(estimator.state_size):
         message = "treats the first update specially in sends_uncompressed, which requires state"
         raise ConfigError(f"{message}; declare a state_size", code="missing")
+
+
+def check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
+    """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
+    rng, key = run_generator(0, Stream.DATA), bytes(16)
+    payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
+    for data in (payload.value_bytes, payload.index_bytes):
+        if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
+            message = f"{compressor!r} returned {type(data)} instead of bytes; call .tobytes()"
+            raise ConfigError(message, code="wrong-type")
+    size, most = len(payload.value_bytes) + len(payload.index_bytes), compressor.max_bytes(width)
+    if size > most:
+        message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {most}"
+        raise ConfigError(message, code="mismatch")
+    try:
+        if not matches_its_bytes(payload, compressor, width, key):
+            raise MessageError("the decoded values differ from the payload's values")
+    except MessageError as error:
+        message = f"{compressor!r} cannot read its own bytes back: {error}"
+        raise ConfigError(message, code="mismatch") from error

@@ -1,7 +1,8 @@
-"""The Experiment class: all components and settings of a run."""
+"""`Experiment` holds all components and settings of a run; `Loaded` adds its data."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 
@@ -11,15 +12,15 @@ from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
-from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples, with_copies
-from comlad.engine import AttackOptions, Devices, byzantine_devices
+from comlad.datasets import SampleData, is_on_devices, weights_by_samples, with_copies
+from comlad.engine import AttackOptions, Devices, Secrets, byzantine_devices
 from comlad.errors import ConfigError
-from comlad.estimators import Estimator
+from comlad.estimators import Estimator, Vector
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility
 from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
-from comlad.problems import External, Problem, Trigger
+from comlad.problems import Arrays, Data, External, Objective, Problem, Trigger
 from comlad.rng import Stream, run_generator
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -93,35 +94,33 @@ class Experiment:
                 self.attack.check(devices.aggregated)
 
     def check_compatibility(self, runner: Runner | None = None, has_buffers: bool = False) -> None:
-        """Raise ConfigError if two features conflict, or if `runner` does not support one."""
-        setup = Setup(
-            problem=self.problem,
-            coding=self.coding,
-            estimator=self.estimator,
-            compressor=self.compressor,
-            batch_size=self.sampling.batch_size,
-            local=self.local,
-            audited=self.audit is not None,
-            privacy=self.privacy,
-            attack=self.attack,
-            devices=self.devices,
-            aggregator=self.aggregator,
-            evaluation=self.evaluation,
-            runner=runner,
-            has_buffers=has_buffers,
-            attack_target=self.attack_options.replaces,
-        )
+        batch_size, audited = self.sampling.batch_size, self.audit is not None
+        stages = self.problem, self.coding, self.estimator, self.compressor, batch_size, self.local
+        on_server = self.devices, self.aggregator, self.evaluation, self.attack_options.replaces
+        setup = Setup(*stages, audited, self.privacy, self.attack, *on_server, runner, has_buffers)
         check_compatibility(setup)
 
     @property
     def device_state(self) -> StateLayout:
-        """The state that a device keeps between rounds."""
         return StateLayout(self.estimator, self.local.optimizer)
 
     @property
     def uses_scripts(self) -> bool:
         """True if the devices' own training scripts compute the updates."""
         return isinstance(self.problem, External)
+
+    @property
+    def sends_model_changes(self) -> bool:
+        return self.local.optimizer is not None or self.uses_scripts
+
+    @property
+    def trains_locally(self) -> bool:
+        return self.local.steps > 1 or self.sends_model_changes
+
+    @property
+    def can_evaluate(self) -> bool:
+        """True if the server has samples on which to evaluate models."""
+        return not is_on_devices(self.problem) or self.problem.test is not None
 
     @property
     def trigger(self) -> Trigger | None:
@@ -133,6 +132,20 @@ class Experiment:
     def keeps_subsets(self) -> bool:
         """True if device k computes only subset k in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
+
+    @property
+    def reassigns_subsets(self) -> bool:
+        """True if the subsets of silent and excluded devices go to the other devices."""
+        coding, audit = self.coding, self.audit
+        if audit is None or not audit.reassign or type(coding) is not Cyclic or coding.load > 1:
+            return False
+        # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
+        return not weights_by_samples(self.problem) and self.downlink.permutation != "own"
+
+    @property
+    def byzantine(self) -> frozenset[int]:
+        """The Byzantine devices, unless they are redrawn in every round."""
+        return byzantine_devices(self.devices, self.seed)
 
     @property
     def subsets_per_device(self) -> int:
@@ -169,13 +182,11 @@ class Experiment:
         would_be_lost = self.keeps_subsets and devices.byzantine_count and not devices.redraw
         if not (would_be_lost and isinstance(problem, SampleData) and problem.splits_among_honest):
             return problem.load(devices.count, self.seed)
-        byzantine = byzantine_devices(devices, self.seed)
-        data = problem.load(devices.count - len(byzantine), self.seed)
+        data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
-        return with_copies(data, byzantine, run_generator(seed, Stream.COPIES))
+        return with_copies(data, self.byzantine, run_generator(seed, Stream.COPIES))
 
     def _check_tolerance(self) -> None:
-        """Check that the aggregator and the gradient code withstand f Byzantine devices."""
         devices, aggregator, key = self.devices, self.aggregator, "[devices] tolerate"
         if weights_by_samples(self.problem):
             with error_context("[aggregator]"):
@@ -187,7 +198,7 @@ class Experiment:
         with error_context("[aggregator]"):
             aggregator.check_run(devices.aggregated, devices.tolerated_per_round)
             if isinstance(rule := aggregator.rule, UsesTrustedDevice) and not devices.redraw:
-                is_honest = rule.trusted not in byzantine_devices(devices, self.seed)
+                is_honest = rule.trusted not in self.byzantine
                 require(is_honest, "trusted", rule.trusted, "must be an honest device")
         cached, f = devices.participants * (devices.max_staleness + 1), devices.tolerated
         if devices.max_staleness and (
@@ -200,3 +211,58 @@ class Experiment:
             most, f = self.coding.max_byzantine(devices.count), devices.tolerated
             hint = "increase coding.load to correct more Byzantine devices"
             require(f <= most, key, f, f"must be at most {most} for this gradient code", hint)
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """An experiment and its data, validated against each other."""
+
+    experiment: Experiment  # including all defaults that depend on the data
+    data: Data  # of all devices; without training data if devices hold their own
+    objective: Objective  # over all data; over the test data if the server has no other
+    evaluated: Objective  # over the samples on which the model is evaluated
+    device_data: Arrays = field(default_factory=dict)  # the samples that `with_device_data` loads
+    device_source: str = ""  # the path pattern from which it read them
+    reporting: Mapping[int, Arrays] = field(default_factory=dict)  # held-out samples, by device id
+
+    def with_buffers(self, buffers: Vector | None) -> "Loaded":
+        """The same run, with objectives that use these buffers; None keeps the initial ones."""
+        if buffers is None or not len(buffers):
+            return self
+        objective, evaluated = (x.with_buffers(buffers) for x in (self.objective, self.evaluated))
+        return replace(self, objective=objective, evaluated=evaluated)
+
+    @property
+    def all_data(self) -> Data:
+        """The data, including the devices' own samples if they are on this machine."""
+        return replace(self.data, train=self.device_data or self.data.train)
+
+    @property
+    def sizes(self) -> list[int]:
+        """The sample count of each subset; empty if there are no samples on this machine."""
+        sizes = getattr(self.objective, "sizes", ())
+        return [int(size) for size in sizes] if self.all_data.train else []
+
+    @property
+    def samples(self) -> dict[int, int]:
+        """Each device's sample count, if counts are weights and the data is on this machine."""
+        sizes = self.all_data.train.get("sizes", ())
+        is_weighted = weights_by_samples(self.experiment.problem)
+        return dict(enumerate(map(int, sizes))) if is_weighted else {}
+
+
+def secrets_of(experiment: Experiment) -> Secrets:
+    """The knowledge that an omniscient attacker has about a run of this experiment."""
+    return Secrets(experiment.seed, experiment.devices, partial(_load_all_data, experiment))
+
+
+def _load_all_data(experiment: Experiment) -> Objective:
+    if is_on_devices(experiment.problem):
+        message = (
+            'the attack needs the other devices\' data, which [problem] data = "devices" keeps '
+            "private; choose an attack that uses only the device's own data, such as sign-flip"
+        )
+        raise ConfigError(message, key="attack", code="conflict")
+    with error_context("[problem]"):
+        data = experiment.load_data()
+        return experiment.problem.objective(Data(data.train, encoding=data.encoding))

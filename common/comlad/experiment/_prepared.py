@@ -1,4 +1,4 @@
-"""`Prepared`: an experiment that is ready to run. A session sees it only as a `Job`."""
+"""`Prepared`: the stages, initial model, evaluation and data of a run."""
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -8,22 +8,11 @@ import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
-from comlad.datasets import describe_data, select_subsets
-from comlad.engine import (
-    DeviceGroup,
-    Roster,
-    RoundHook,
-    ServerState,
-    byzantine_devices,
-    device_group,
-)
+from comlad.datasets import describe_data, select_subsets, weights_by_samples
+from comlad.engine import DeviceGroup, Roster, RoundHook, ServerState, device_group
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
-from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._features import features_of
-from comlad.experiment._features.audits import reassigns_subsets
-from comlad.experiment._features.device_data import can_evaluate, secrets_of
-from comlad.experiment._features.weights import sample_counts
-from comlad.experiment._loaded import Feature, Loaded, SavedHooks
+from comlad.experiment._experiment import Experiment, ExternalAttack, Loaded, secrets_of
+from comlad.experiment._features import Saved, features_of
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.method import (
@@ -42,13 +31,7 @@ from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 
 class Prepared(Loaded):
-    """A loaded experiment that is ready to run."""
-
-    @property  # not cached: a reference cycle would keep the data in memory
-    def features(self) -> list[Feature]:
-        return [feature(self) for feature in features_of(self.experiment)]
-
-    # The interface for sessions and simulations.
+    """A loaded experiment that is ready to run; `comlad.session.Job` documents most methods."""
 
     @cached_property
     def method(self) -> Method:
@@ -56,7 +39,7 @@ class Prepared(Loaded):
         # Drop a batch size that covers every subset, unless only the devices know their sizes.
         is_whole = self.data.train and size and size >= max(self.sizes, default=size + 1)
         method = _build_method(self.experiment, self.objective, None if is_whole else size)
-        for feature in self.features:
+        for feature in features_of(self):
             method = feature.adapt(method)
         return method
 
@@ -67,10 +50,6 @@ class Prepared(Loaded):
     @property
     def evaluation(self) -> Evaluation:
         return self.experiment.evaluation
-
-    @property
-    def samples(self) -> dict[int, int]:
-        return sample_counts(self)
 
     @property
     def shares_initial_model(self) -> bool:
@@ -102,13 +81,14 @@ class Prepared(Loaded):
 
     def roster(self) -> Roster:
         roster = Roster(self.experiment.devices, self.experiment.seed, self.method.aggregator)
-        for feature in self.features:
-            feature.configure(roster)
+        if weights_by_samples(self.experiment.problem):
+            roster.weigh = self.experiment.weighting
+            roster.samples = self.samples if self.data.train else {}  # or the devices claim them
         return roster
 
-    def hooks(self, roster: Roster, start: ServerState, saved: SavedHooks) -> list[RoundHook]:
+    def hooks(self, roster: Roster, start: ServerState, saved: Saved) -> list[RoundHook]:
         given = self.method, roster, start, saved
-        return [hook for feature in self.features for hook in feature.hooks(*given)]
+        return [hook for feature in features_of(self) for hook in feature.hooks(*given)]
 
     def device_group(self) -> DeviceGroup:
         experiment, secrets = self.experiment, secrets_of(self.experiment)
@@ -122,7 +102,7 @@ class Prepared(Loaded):
     def evaluate(
         self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
     ) -> Metrics:
-        if not can_evaluate(self.experiment.problem):
+        if not self.experiment.can_evaluate:
             return {}
         run = self.with_buffers(buffers)
         metrics = dict(run.evaluated.evaluate(model))
@@ -136,16 +116,14 @@ class Prepared(Loaded):
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
     ) -> dict[str, Any]:
         summary = summarize(self, self.method, state, initial, totals)
-        for feature in self.features:
+        for feature in features_of(self):
             summary |= feature.summary(samples, totals)
         return summary
-
-    # The data.
 
     def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
         """The subsets whose data these devices need: all that they can be assigned."""
         count = self.experiment.devices.count
-        needs_all = reassigns_subsets(self.experiment) or not self.data.train
+        needs_all = self.experiment.reassigns_subsets or not self.data.train
         if needs_all or not hasattr(self.objective, "scales"):  # isinstance of a Protocol is slow
             return range(count)
         subsets = possible_subsets(self.experiment.coding, devices, count)
@@ -173,8 +151,10 @@ class Prepared(Loaded):
         return describe_data(self.all_data, holders)
 
     def describe_privacy(self) -> list[str]:
-        """Describe the guarantees of the run's features and their cost, in a few lines."""
-        return [line for feature in self.features for line in feature.describe()]
+        """Describe the privacy guarantee and its cost in a few lines; empty without [privacy]."""
+        privacy, devices = self.experiment.privacy, self.experiment.devices.participants
+        dimension = self.objective.dimension
+        return privacy.describe(self.rounds, dimension, devices, self.sizes) if privacy else []
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""
@@ -183,13 +163,12 @@ class Prepared(Loaded):
         return weighting.warnings(aggregation)
 
     def check_features(self) -> None:
-        """Raise ConfigError if a feature does not work with the data."""
-        for feature in self.features:
+        for feature in features_of(self):
             feature.check()
 
     def check_device_data(self) -> None:
         """Raise ConfigError if the devices lack the data or the ledgers to run on this machine."""
-        for feature in self.features:
+        for feature in features_of(self):
             feature.check_local_devices()
 
 
@@ -241,8 +220,7 @@ def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -
     metrics, subsets = {}, np.arange(devices.count)
     is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
-        byzantine = byzantine_devices(devices, experiment.seed)
-        subsets = np.array([device for device in subsets if device not in byzantine])
+        subsets = np.setdiff1d(subsets, list(experiment.byzantine))
         states = {} if estimates is None else estimates.states
         vectors = [states.get(device, {}).get(ESTIMATE) for device in subsets.tolist()]
         if estimates is not None and all(vector is not None for vector in vectors):

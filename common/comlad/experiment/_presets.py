@@ -7,7 +7,7 @@ the resulting settings instead of the preset. See docs/concepts/compression.md.
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
+from typing import Any, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, error_context, require
@@ -44,8 +44,6 @@ class Given(NamedTuple):
 class Preset(Protocol):
     """A bundle of default settings."""
 
-    needs_optimizer: ClassVar[bool]
-
     def defaults(self, given: Given) -> Table:
         """The default keys, by table."""
 
@@ -58,8 +56,6 @@ class FedAvg:
     learning_rate or [local] optimizer. Updates are dense. They are weighted by sample count if the
     problem has the key `weights` and each device keeps its own subset.
     """
-
-    needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, given: Given) -> Table:
         rate = 1.0 if given.sends_model_changes else given.local.learning_rate
@@ -86,8 +82,6 @@ class DiLoCo:
 
     bits: Bits = 32
     downlink_bits: Bits | None = None
-
-    needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, given: Given) -> Table:
         step: Table = {"learning_rate": 0.7, "momentum": 0.9}
@@ -122,8 +116,6 @@ class SparseLoCo:
     decay: float = 0.95
     chunk: int = 4096
     downlink_bits: Bits | None = None
-
-    needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, given: Given) -> Table:
         stages = _sparse_stages(self, {"kind": "top-k", "chunk": self.chunk}, {"chunk": 64})
@@ -160,8 +152,6 @@ class RobustLowBandwidth:
     decay: float | None = None
     downlink_bits: Bits | None = None
 
-    needs_optimizer: ClassVar[bool] = True
-
     def defaults(self, given: Given) -> Table:
         stages = _sparse_stages(self, {"kind": "round-robin"}, {})
         keep = stages[0]["keep"]
@@ -174,6 +164,8 @@ class RobustLowBandwidth:
         }
         return _with_common_defaults(self, given, method)
 
+
+_WithOptimizer = DiLoCo | SparseLoCo | RobustLowBandwidth
 
 PRESETS: Registry[Preset] = Registry(
     "presets",
@@ -189,7 +181,7 @@ PRESETS: Registry[Preset] = Registry(
 
 def with_preset(preset: Preset, name: str, given: Given) -> tuple[Table, list[str]]:
     """The tables with the preset's defaults, and the dotted keys that were added."""
-    if preset.needs_optimizer and not given.sends_model_changes:
+    if isinstance(preset, _WithOptimizer) and not given.sends_model_changes:
         example = '{ kind = "adamw", learning_rate = 2e-4 }'
         message = f"{name} requires a local optimizer; set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
@@ -215,10 +207,7 @@ def _fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str
     return tables, added
 
 
-def _with_common_defaults(
-    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, given: Given, method: Table
-) -> Table:
-    """Add the defaults that all presets with a local optimizer share."""
+def _with_common_defaults(preset: _WithOptimizer, given: Given, method: Table) -> Table:
     aggregator: Table = {"kind": "mean"}
     if given.devices.tolerate or given.devices.tolerated:
         aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}

@@ -1,7 +1,7 @@
 """The key `start_from`: initialize the model from an earlier run or a .npy file."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -68,28 +68,25 @@ def with_scales_of(problem: Any, table: Mapping[str, Any]) -> Any:
     return replace(problem, **{key: tuple(table[key]) for key in missing})
 
 
-def start_warnings(start_from: str | None, problem: object, seed: int) -> list[str]:
+def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterator[str]:
     """Warn if the saved model may have been trained on samples that are now held out."""
     if start_from is None or is_on_devices(problem):
-        return []
-    own = getattr(problem, "data_seed", None)
+        return
+    own, run = getattr(problem, "data_seed", None), f"start_from = {start_from!r}: that run"
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
         earlier = tables["problem"].get("data_seed", tables["seed"])
         if earlier != (seed if own is None else own):
-            return [
-                f"start_from = {start_from!r}: that run split its data with seed {earlier}, so it "
-                "may have trained on samples that are now held out; unless the data has a separate "
-                f"test set, set problem.data_seed = {earlier}"
-            ]
-        if isinstance(problem, SampleData):
+            yield (
+                f"{run} split its data with seed {earlier}, so it may have trained on samples that "
+                "are now held out; unless the data has a separate test set, "
+                f"set problem.data_seed = {earlier}"
+            )
+        elif isinstance(problem, SampleData):
             held_out = SampleData(held_out=tables["problem"].get("held_out")).held_out_fraction
             if held_out < problem.held_out_fraction:
-                return [
-                    f"start_from = {start_from!r}: that run trained on samples that are now "
-                    f"held out; set problem.held_out = {held_out}"
-                ]
-    return []
+                fix = f"set problem.held_out = {held_out}"
+                yield f"{run} trained on samples that are now held out; {fix}"
 
 
 def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[str]:

@@ -6,34 +6,22 @@ from typing import Any
 import numpy as np
 
 from comlad.coding import DecodableCoding
+from comlad.config import write_ids
 from comlad.datasets import listed
-from comlad.engine import ServerState, byzantine_devices
+from comlad.engine import Devices, ServerState
 from comlad.estimators import Vector
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._experiment import Loaded
 from comlad.experiment._toml_tables import write_experiment
 from comlad.method import Method
 from comlad.problems import PredictingObjective, Pretrained, recalls
-from comlad.runs import (
-    FAULTS,
-    Metrics,
-    Totals,
-    device_staleness,
-    metrics_to_json,
-    model_sha256,
-    overhead,
-    staleness_warnings,
-)
+from comlad.runs import Metrics, Totals, metrics_to_json, model_sha256, staleness_advice
 
-# The largest gap between accuracy and balanced accuracy that raises no warning.
-_MAX_GAP = 0.1
-# The lowest acceptable balanced accuracy, as a multiple of chance level.
-_ABOVE_CHANCE = 1.1
-# The highest acceptable loss during a run, as a multiple of the initial loss.
-_MAX_PEAK = 3
-# The largest acceptable rebound of the loss, relative to its minimum and to its drop until then.
-_MAX_REBOUND = 0.25
-# The highest attack success rate that raises no warning.
-_MAX_SUCCESS = 0.5
+# The thresholds of the warnings about the final model.
+_MAX_GAP = 0.1  # between accuracy and balanced accuracy
+_ABOVE_CHANCE = 1.1  # the lowest balanced accuracy, as a multiple of chance level
+_MAX_PEAK = 3  # the highest loss during a run, as a multiple of the initial loss
+_MAX_REBOUND = 0.25  # of the loss, relative to its minimum and to its drop until then
+_MAX_SUCCESS = 0.5  # the highest attack success rate
 
 
 def summarize(
@@ -60,48 +48,27 @@ def summarize(
         result["memory"] = _state_size(method)
     # As configured: the server cannot know what a device actually did.
     if not experiment.devices.redraw:
-        byzantine = sorted(byzantine_devices(experiment.devices, experiment.seed))
-        result["configured_byzantine"] = byzantine
+        result["configured_byzantine"] = sorted(experiment.byzantine)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
-    result |= _about_devices(method, totals)
-    if totals.is_asynchronous:
-        result["staleness"] = {str(i): device_staleness(totals, i) for i in range(totals.devices)}
-    # With redrawn tasks, the other devices compute on a straggler's data.
-    is_redrawn = getattr(experiment.coding, "tasks", None) == "redrawn"
-    if not is_redrawn and (found := staleness_warnings(totals, experiment.devices)):
-        result["warnings"] = [*found, *result.get("warnings", ())]
-    if isinstance(experiment.coding, DecodableCoding):
-        result["decode_failed"] = totals.decode_failed
-    result["model_sha256"] = model_sha256(state.model, state.buffers)
-    result |= {"bytes": totals.bytes, "devices": totals.device_bytes, "streams": _streams(totals)}
-    if added := overhead(totals.bytes, totals.framing):
-        result["overhead"] = added
-    faults = [{kind: totals.replies[kind][i] for kind in FAULTS} for i in range(totals.devices)]
-    by_device = {str(i): counts for i, counts in enumerate(faults) if any(counts.values())}
-    result["accepted"] = sum(totals.replies["accepted"])
-    return result | {"faults": {**totals.faults, "by_device": by_device}}
-
-
-def _about_devices(method: Method, totals: Totals) -> dict[str, Any]:
-    """The keys about lost states, claims and arithmetic, if they apply."""
     lost = [] if method.state.is_recoverable else totals.recovered
-    keys = {
+    optional = {
         "lost_states": {str(i): times for i, times in enumerate(lost) if times},
         "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
         "sites": totals.sites,
         "unlike": dict(totals.unlike),
     }
-    return {key: value for key, value in keys.items() if value}
-
-
-def _streams(totals: Totals) -> list[dict[str, Any]]:
-    """The bytes that devices share, at the layers that were counted in the whole run."""
-    streams = sorted(map(dict, totals.streams.values()), key=lambda stream: stream["devices"])
-    for stream in streams:
-        for way, layers in totals.bytes.items():
-            stream[way] = {layer: count for layer, count in stream[way].items() if layer in layers}
-    return streams
+    result |= {key: value for key, value in optional.items() if value}
+    if totals.is_asynchronous:
+        result["staleness"] = {str(i): totals.usage(i) for i in range(totals.devices)}
+    # With redrawn tasks, the other devices compute on a straggler's data.
+    is_redrawn = getattr(experiment.coding, "tasks", None) == "redrawn"
+    if not is_redrawn and (found := _staleness_warnings(totals, experiment.devices)):
+        result["warnings"] = [*found, *result.get("warnings", ())]
+    if isinstance(experiment.coding, DecodableCoding):
+        result["decode_failed"] = totals.decode_failed
+    result["model_sha256"] = model_sha256(state.model, state.buffers)
+    return result | totals.summary()
 
 
 def _state_size(method: Method) -> dict[str, Any]:
@@ -191,3 +158,29 @@ def _remedies(run: Loaded) -> str:
     if experiment.devices.byzantine_count:
         remedies.append("a more robust aggregator")
     return ", or ".join(remedies)
+
+
+def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
+    """Warn about stragglers that counted in fewer than half of the steps, and name the fix."""
+    rare, needed, warnings = totals.rarely_counted(), totals.needed_staleness, []
+    if stale := [i for i in rare if needed[i] > devices.max_staleness]:
+        advice = staleness_advice(max(needed[i] for i in stale), devices.max_staleness)
+        warnings.append(f"{_share(stale, totals)}: {advice}")
+    # Over a network, the server explains the replies that it has not received.
+    pending, missing = {*totals.pending}, totals.replies["missing"]
+    unheard = [i for i in rare if not needed[i] and (missing[i] or i in pending)]
+    if unheard and totals.simulated_seconds is not None:
+        key = "deadline_s" if devices.grace_factor is None else "grace"
+        warnings.append(
+            f"{_share(unheard, totals)}: the replies were too slow or absent during "
+            f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} to "
+            "wait for them, or check the speeds and absences in [network]"
+        )
+    return warnings
+
+
+def _share(devices: list[int], totals: Totals) -> str:
+    most, steps = max(totals.counted[i] for i in devices), totals.rounds - totals.skipped
+    if len(devices) == 1:
+        return f"device {devices[0]} counted in {most} of {steps} rounds"
+    return f"devices {write_ids(devices)} counted in at most {most} of {steps} rounds"

@@ -33,7 +33,7 @@ from comlad.engine import AttackOptions, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._presets import PRESETS, Given, with_preset
+from comlad.experiment._presets import PRESETS, Given, Table, with_preset
 from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -83,24 +83,24 @@ class _TopLevelKeys:
 
 
 def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experiment:
-    """Read an experiment from a TOML file; raises ConfigError if it is unreadable or invalid.
-
-    Args:
-        assignments: `table.key=value` strings from --set, which override the file. Changing a
-            `kind` drops the parameters that the new kind lacks.
-    """
+    """Read a TOML file with --set assignments; raises ConfigError if it cannot be used."""
     directory = path.parent.absolute()
     tables = changed_tables(read_toml(path), assignments, directory)
     with error_context(f"{path}:"):
         return read_experiment(tables, directory)
 
 
-def changed_tables(
-    tables: dict[str, Any], assignments: Iterable[str], directory: Path
-) -> dict[str, Any]:
-    """Apply assignments to the tables of an experiment, as `read_experiment_file` does."""
-    assignments = list(assignments)
-    tables = _without_replaced_parameters(tables, assignments, directory)
+def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -> Table:
+    """Apply `table.key=value` assignments. A new `kind` drops the parameters that it lacks."""
+    tables, assignments = deepcopy(tables), list(assignments)
+    for keys, value in dict(map(parse_assignment, assignments)).items():
+        table: Any = tables
+        for key in keys[:-1]:
+            table = table.get(key) if isinstance(table, dict) else None
+        if keys[-1] == "kind" and isinstance(table, dict) and keys[-2] in _COMPONENTS:
+            old = _parameters(keys[-2], table, directory)
+            for name in old - _parameters(keys[-2], {"kind": value}, directory):
+                table.pop(name, None)
     return with_kept_tolerance(tables, with_assignments(tables, assignments))
 
 
@@ -120,11 +120,9 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         if table in homes and isinstance(given, Mapping) and "kind" in given:
             keys = ", ".join(sorted(_parameters(table, given, directory)))
             problem = f"{given['kind']} has no key {key!r}" + (keys and f"; its keys are {keys}")
-        raise ConfigError(
-            f"{problem}; {key} belongs in {', or in '.join(homes.values())}",
-            key=error.key,
-            code=error.code if table in homes else "renamed",
-        ) from error
+        message = f"{problem}; {key} belongs in {', or in '.join(homes.values())}"
+        code = error.code if table in homes else "renamed"
+        raise ConfigError(message, key=error.key, code=code) from error
 
 
 def describe_filled_in(experiment: Experiment) -> list[str]:
@@ -143,10 +141,10 @@ def describe_filled_in(experiment: Experiment) -> list[str]:
     return lines
 
 
-def write_experiment(experiment: Experiment) -> dict[str, Any]:
+def write_experiment(experiment: Experiment) -> Table:
     """Convert an experiment to tables for `read_experiment`, including all defaults."""
     stages = [COMPRESSORS.write(stage) for stage in chain_stages(experiment.compressor)]
-    tables: dict[str, Any] = {
+    tables: Table = {
         "name": experiment.name,
         "seed": experiment.seed,
         "rounds": experiment.rounds,
@@ -174,14 +172,14 @@ def write_experiment(experiment: Experiment) -> dict[str, Any]:
     return {name: value for name, value in tables.items() if value is not None}
 
 
-def read_attack_options(table: Mapping[str, Any]) -> tuple[dict[str, Any], AttackOptions]:
+def read_attack_options(table: Mapping[str, Any]) -> tuple[Table, AttackOptions]:
     """Split an [attack] table into the keys of its kind and the keys that every kind has."""
     own = dict(table)
     shared = {key: own.pop(key) for key in _field_names(AttackOptions) & own.keys()}
     return own, read_fields(AttackOptions, shared)
 
 
-def fixed_settings(experiment: Experiment) -> dict[str, Any]:
+def fixed_settings(experiment: Experiment) -> Table:
     """The tables of all settings that must not change when a run is resumed.
 
     The name, the evaluation, the network, the conditions for closing a round and the limits on
@@ -199,7 +197,7 @@ def fixed_settings(experiment: Experiment) -> dict[str, Any]:
     return tables
 
 
-def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
+def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> Table:
     """Return `after`, with the f of `before` if the change removed all Byzantine devices.
 
     The aggregator then stays the same, so the run shows its cost without an attack. An f that is
@@ -228,7 +226,7 @@ def code_directories(experiment: Experiment) -> list[Path]:
 
 def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Experiment:
     top_level = {key: value for key, value in given.items() if key not in _TABLES}
-    values: dict[str, Any] = asdict(keys := read_fields(_TopLevelKeys, top_level, _TABLES))
+    values: Table = asdict(keys := read_fields(_TopLevelKeys, top_level, _TABLES))
     if keys.start_from:
         path = Path(directory or "", keys.start_from.replace("{seed}", str(keys.seed)))
         values["start_from"] = str(path.absolute())
@@ -255,7 +253,7 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
     return Experiment(**values, filled_in=filled_in)
 
 
-def _with_defaults(tables: dict[str, Any]) -> tuple[dict[str, Any], dict[str, list[str]]]:
+def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
     """Apply the preset and the defaults of [audit]; also return the keys that each has set."""
     filled_in = {}
     if "preset" in tables:
@@ -286,22 +284,6 @@ def _field_names(cls: Any) -> set[str]:
     return {field.name for field in fields(cls)}
 
 
-def _without_replaced_parameters(
-    tables: dict[str, Any], assignments: Iterable[str], directory: Path
-) -> dict[str, Any]:
-    """Drop the parameters of a replaced `kind` that the new kind lacks."""
-    tables = deepcopy(tables)
-    for keys, value in dict(map(parse_assignment, assignments)).items():
-        table: Any = tables
-        for key in keys[:-1]:
-            table = table.get(key) if isinstance(table, dict) else None
-        if keys[-1] == "kind" and isinstance(table, dict) and keys[-2] in _COMPONENTS:
-            old = _parameters(keys[-2], table, directory)
-            for name in old - _parameters(keys[-2], {"kind": value}, directory):
-                table.pop(name, None)
-    return tables
-
-
 def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
     """The parameter names of a table's kind; empty if the kind is unknown."""
     table = table if isinstance(table, Mapping) else {"kind": table}
@@ -316,7 +298,6 @@ def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
 
 
 def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
-    """Check that a value is a table, and load the Python files that it references."""
     if name == "preset" and isinstance(table, str):
         table = {"kind": table}
     if not isinstance(table, Mapping | list if name == "compressor" else Mapping):

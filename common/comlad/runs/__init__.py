@@ -13,21 +13,12 @@ from comlad.runs._bytes import (
     MessagePart,
     Traffic,
     alike_streams,
-    overhead,
     readable_bytes,
-)
-from comlad.runs._device_table import device_table
-from comlad.runs._evaluation import Evaluation
-from comlad.runs._findings import (
-    AuditRecord,
-    Finding,
-    RollbackRecord,
-    describe_audits,
-    model_sha256,
 )
 from comlad.runs._metrics import (
     SITE_PREFIX,
     Estimates,
+    Evaluation,
     Metrics,
     SiteEvaluation,
     SiteReport,
@@ -39,19 +30,21 @@ from comlad.runs._metrics import (
 )
 from comlad.runs._reader import RunReader, check_steps, made_no_step, read_summary, reading
 from comlad.runs._records import (
+    AuditRecord,
+    Finding,
     Participation,
     ReplyMeasures,
+    RollbackRecord,
     RoundRecord,
     measure_replies,
+    model_sha256,
     read_participation,
 )
-from comlad.runs._staleness import device_staleness, staleness_advice, staleness_warnings
-from comlad.runs._status import DeviceStatus, RunState, RunStatus, printable
-from comlad.runs._totals import FAULTS, REPLY_KINDS, Totals, summarize_audits
+from comlad.runs._status import DeviceStatus, RunState, RunStatus, device_table, printable
+from comlad.runs._totals import REPLY_KINDS, Totals, describe_audits, staleness_advice
 
 __all__ = [
     "BYTE_UNITS",
-    "FAULTS",
     "REPLY_KINDS",
     "SITE_PREFIX",
     "AuditRecord",
@@ -81,7 +74,6 @@ __all__ = [
     "check_steps",
     "describe_audits",
     "describe_metrics",
-    "device_staleness",
     "device_table",
     "finite",
     "made_no_step",
@@ -89,7 +81,6 @@ __all__ = [
     "metrics_from_json",
     "metrics_to_json",
     "model_sha256",
-    "overhead",
     "printable",
     "read_participation",
     "read_summary",
@@ -97,6 +88,4 @@ __all__ = [
     "reading",
     "site_metrics",
     "staleness_advice",
-    "staleness_warnings",
-    "summarize_audits",
 ]

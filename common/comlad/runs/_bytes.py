@@ -32,8 +32,6 @@ class Layer(IntEnum):
 
 
 class Traffic(NamedTuple):
-    """The uplink and downlink traffic of a network interface."""
-
     up_bytes: int
     down_bytes: int
     up_packets: int
@@ -57,8 +55,7 @@ DeviceBytes = Mapping[str, Mapping[str, list[int]]]
 T = TypeVar("T")
 _Stream = tuple[int, ...]
 
-# Iterating over a tuple is much faster than iterating over an enum.
-_DIRECTIONS, _LAYERS = tuple(Direction), tuple(Layer)
+_DIRECTIONS, _LAYERS = tuple(Direction), tuple(Layer)  # much faster to iterate over than enums
 _NAMES = tuple(layer.name.lower() for layer in Layer)  # in result files
 # These layers come from operating system counters, which may be unavailable.
 _MEASURED = (Layer.TCP, Layer.LINK)
@@ -93,27 +90,17 @@ class ByteCount:
     """The traffic of one round, or of the setup before the first round."""
 
     def __init__(self, devices: int) -> None:
-        # By direction, layer and device.
-        self._by_device = np.zeros((len(_DIRECTIONS), len(_LAYERS), devices), np.int64)
-        # By direction and layer, for each stream of several devices.
         shape = len(_DIRECTIONS), len(_LAYERS)
+        self._by_device = np.zeros((*shape, devices), np.int64)
         self._by_stream = defaultdict[_Stream, NDArray[np.int64]](lambda: np.zeros(shape, np.int64))
         self._measured: dict[Layer, set[_Stream]] = {layer: set() for layer in _MEASURED}
         self._incomplete: set[Layer] = set()
-        # The number of gRPC messages, HTTP/2 frames and IP packets by direction, for `overhead`.
         self._framing = [[0] * len(_FRAMING) for _ in _DIRECTIONS]
 
-    def add(
-        self,
-        direction: Direction,
-        layer: Layer,
-        stream: _Stream,
-        count: int,
-        slot: int | None = None,
-    ) -> None:
-        """Count bytes for the device in `slot`, or as shared by the stream if `slot` is None."""
-        if slot is not None or len(stream) == 1:
-            self._by_device[direction, layer, stream[slot or 0]] += count
+    def add(self, direction: Direction, layer: Layer, stream: _Stream, count: int) -> None:
+        """Count bytes that the devices of a stream share."""
+        if len(stream) == 1:
+            self._by_device[direction, layer, stream[0]] += count
         else:
             self._by_stream[stream][direction, layer] += count
 
@@ -181,11 +168,12 @@ class ByteCount:
         return {"bytes": totals, **shares, "framing": framing}
 
     def total(self, direction: Direction, layer: Layer) -> int:
-        return int(self._totals()[direction, layer])
+        return self.totals()[direction.name.lower()][_NAMES[layer]]
 
     def totals(self) -> Bytes:
         """The total of each direction and layer that was counted completely."""
-        return _by_name(self._complete_layers(), self._totals().tolist())
+        sums = sum(self._by_stream.values(), self._by_device.sum(axis=2))
+        return _by_name(self._complete_layers(), sums.tolist())
 
     def by_device(self) -> DeviceBytes:
         """The bytes of each device, for the layers at which no devices share a connection."""
@@ -195,12 +183,10 @@ class ByteCount:
 
     def by_stream(self) -> list[dict[str, Any]]:
         """The bytes that the devices of a stream, or of a network interface, share."""
-        streams = []
-        for stream in sorted(self._by_stream):
-            layers = [layer for layer in _LAYERS if self._applies_to(stream, layer)]
-            counts = _by_name(layers, self._by_stream[stream].tolist())
-            streams.append({"devices": list(stream), **counts})
-        return streams
+        return [
+            {"devices": list(stream), **_by_name(self._shared_layers(stream), counts.tolist())}
+            for stream, counts in sorted(self._by_stream.items())
+        ]
 
     def framing(self) -> dict[str, dict[str, int]]:
         """The number of gRPC messages, HTTP/2 frames, IP packets and retransmitted bytes."""
@@ -208,20 +194,16 @@ class ByteCount:
         del down["retransmitted"]
         return {"up": up, "down": down}
 
-    def _totals(self) -> NDArray[np.int64]:
-        """By direction and layer."""
-        return sum(self._by_stream.values(), self._by_device.sum(axis=2))
-
     def _complete_layers(self) -> list[Layer]:
         counted = {layer for layer in _MEASURED if self._measured[layer]} - self._incomplete
         return [layer for layer in _LAYERS if layer in counted or layer not in _MEASURED]
 
-    def _applies_to(self, stream: _Stream, layer: Layer) -> bool:
-        """Return True if the devices of a stream or interface can share bytes at this layer."""
-        if layer in self._measured:
-            return layer in self._complete_layers() and stream in self._measured[layer]
+    def _shared_layers(self, stream: _Stream) -> list[Layer]:
+        """The layers at which the devices of a stream or interface can share bytes."""
+        measured = [layer for layer in _MEASURED if stream in self._measured[layer]]
         # Devices that share an interface but no stream do not share messages.
-        return stream not in self._measured[Layer.LINK] or stream in self._measured[Layer.TCP]
+        layers = measured if measured == [Layer.LINK] else [Layer.PAYLOAD, Layer.MESSAGE, *measured]
+        return [layer for layer in layers if layer not in self._incomplete]
 
 
 def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:
@@ -265,12 +247,8 @@ def alike_streams(
 
 
 def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[str, T]]:
-    """Convert `values[direction][layer]` to the nested dictionary that result files use."""
-    up, down = values
-    return {
-        "up": {_NAMES[layer]: up[layer] for layer in layers},
-        "down": {_NAMES[layer]: down[layer] for layer in layers},
-    }
+    up, down = ({_NAMES[layer]: row[layer] for layer in layers} for row in values)
+    return {"up": up, "down": down}
 
 
 def readable_bytes(count: float) -> str:

@@ -26,14 +26,10 @@ class RunReader:
         self._is_written = False
 
     def read(self) -> Iterator[RoundRecord]:
-        """Add each new, completely written round to `totals`, and yield it.
+        """Add each new, completely written round to `totals`, and yield it; raises ConfigError.
 
-        Reading restarts at round 0 if the run was resumed or replaced since the last call. For a
-        run that has ended, the records omit `device_bytes`, which are slow to parse; the summary
-        has their totals.
-
-        Raises:
-            ConfigError: The files are missing, or were not written by this version of comlad.
+        Reading restarts at round 0 if the run was resumed or replaced since the last call. Once it
+        has ended, records omit `device_bytes`, which are slow to parse; the summary has their sums.
         """
         file = self.directory / "rounds.jsonl"
         with reading(file), file.open("rb") as lines:

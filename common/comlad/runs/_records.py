@@ -1,15 +1,20 @@
 """The record of a round, and its line in rounds.jsonl; see docs/reference/result-files.md."""
 
+import hashlib
 import json
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from comlad.config import write_ids
 from comlad.errors import ConfigError
 from comlad.runs._bytes import Bytes, DeviceBytes
-from comlad.runs._findings import AuditRecord, RollbackRecord
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
+from comlad.steps import blocks
 
 # For each measurement, one number per device; None if the reply was not accepted or the number is
 # not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is
@@ -23,6 +28,81 @@ _ROUNDS = "arrived", "too_late"
 _CLAIMS = "samples", "held_out", "steps"
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
 _OPTIONAL = "decode_failed", "stops_early", "sites", "framing", "replies", "phases"
+
+
+class Finding(NamedTuple):
+    """A failed audit of a device's reply in a round.
+
+    Args:
+        kind: "wrong" if the reply differs from the recomputed one, "earlier" if a lookback found a
+            wrong reply, "unanswered" if the device did not send its estimator state, "key" if it
+            shares its key with an excluded device.
+    """
+
+    device: int
+    round: int
+    kind: Literal["wrong", "earlier", "unanswered", "key"]
+    reason: str
+    out: bool = True  # the device is excluded from the run as a result
+
+    @property
+    def description(self) -> str:
+        """The consequence, round and reason: "caught in round 7: its reply …"."""
+        if not self.out:
+            return f"warned in round {self.round}: {self.reason}"
+        verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
+        return f"{verb} in round {self.round}: {self.reason}"
+
+    @property
+    def sentence(self) -> str:
+        return f"device {self.device} was {self.description}"
+
+
+@dataclass(frozen=True, slots=True)
+class AuditRecord:
+    audited: tuple[int, ...]  # the devices whose replies were recomputed
+    findings: tuple[Finding, ...]  # after a restart, this includes those of repeated rounds
+    state_bytes: int  # the size of the estimator states that devices sent for the audits
+    model_sha256: str  # of x_t as it was sent
+    replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
+
+    def to_json(self) -> dict[str, Any]:
+        caught = [finding._asdict() for finding in self.findings]
+        optional = _non_empty({"caught": caught, "state_bytes": self.state_bytes})
+        digests = {"model": self.model_sha256, "replies": list(self.replies_sha256)}
+        return {"audited": list(self.audited), **optional, "sha256": digests}
+
+    @classmethod
+    def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord | None":
+        """Read the record from a line in rounds.jsonl; None if the run has no audits."""
+        if "audited" not in line:
+            return None
+        findings = tuple(Finding(**finding) for finding in line.get("caught", ()))
+        digests = line["sha256"]["model"], tuple(line["sha256"]["replies"])
+        return cls(tuple(line["audited"]), findings, line.get("state_bytes", 0), *digests)
+
+
+class RollbackRecord(NamedTuple):
+    """The search for the wrong updates of newly excluded devices, and the resulting rollback."""
+
+    round: int  # the round that ends with the restored model
+    devices: list[int]
+    recomputed: int  # the number of their updates that the server recomputed
+    found: bool  # a recomputed update differs from the one that was sent
+    restored: int | None = None  # the round whose starting model was restored, if any
+    discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
+
+    @property
+    def sentence(self) -> str:
+        devices = f"device{'s' * (len(self.devices) > 1)} {write_ids(self.devices)}"
+        if self.restored is None:
+            outcome = f"the model has no wrong update from {devices}"
+            return f"no rollback in round {self.round}: {outcome}"
+        cause = f"which has the first wrong update from {devices}"
+        if not self.found:
+            cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
+        action = f"rolled back {self.discarded:,} rounds in round {self.round}"
+        return f"{action}, to before round {self.restored}, {cause}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +135,10 @@ class Participation:
     def accepted(self, count: int) -> set[int]:
         """The devices whose reply was accepted, in a run with `count` devices."""
         asked = range(count) if self.participants is None else self.participants
-        return set(self.arrived if self.max_staleness else asked).difference(
-            self.missing, self.pending, self.rejected
-        )
+        answered = set(self.arrived if self.max_staleness else asked)
+        return answered.difference(self.missing, self.pending, self.rejected)
 
     def to_json(self) -> dict[str, Any]:
-        """The keys of a line of rounds.jsonl that describe the devices."""
         line = {"missing": sorted(self.missing), "rejected": _with_string_keys(self.rejected)}
         claims = {key: _with_string_keys(getattr(self, key)) for key in _CLAIMS}
         claims["reports"] = {str(i): self.reports[i]._asdict() for i in sorted(self.reports)}
@@ -121,13 +199,9 @@ class RoundRecord:
     simulated_seconds: float | None = None  # the simulated time at which the round closed
 
     def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
-        """The device ids of the accepted, missing, rejected and stray replies."""
-        return {
-            "accepted": self.participation.accepted(count),
-            "missing": self.participation.missing,
-            "rejected": self.participation.rejected,
-            "stray": [device for device, _ in self.stray],
-        }
+        part, stray = self.participation, [device for device, _ in self.stray]
+        accepted = part.accepted(count)
+        return dict(accepted=accepted, missing=part.missing, rejected=part.rejected, stray=stray)
 
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""
@@ -241,3 +315,12 @@ def _check(record: RoundRecord, number: int, devices: int) -> None:
     for count in (count for key in _CLAIMS for count in getattr(participation, key).values()):
         if type(count) is not int or count < 1:
             raise ValueError(f"a count of samples or steps must be at least 1, but is {count!r}")
+
+
+def model_sha256(model: NDArray[np.float64], buffers: ArrayLike = ()) -> str:
+    """The SHA-256 of a model and then its buffers as little-endian float64, to compare runs."""
+    digest = hashlib.sha256()
+    for block in blocks(len(model)):
+        digest.update(model[block].astype("<f8", copy=False).data)
+    digest.update(np.asarray(buffers, "<f8").tobytes())
+    return digest.hexdigest()

@@ -6,9 +6,10 @@ from collections.abc import Collection, Mapping
 from operator import add
 from typing import Any
 
-from comlad.runs._bytes import Bytes, DeviceBytes
+from comlad.config import write_ids
+from comlad.runs._bytes import ByteCount, Bytes, overhead, readable_bytes
 from comlad.runs._metrics import Metrics, SiteReport, site_metrics
-from comlad.runs._records import RoundRecord
+from comlad.runs._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.
@@ -57,18 +58,13 @@ class Totals:
         self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
         self.updates = 0  # the replies that devices computed while they were not excluded
         # As `RoundRecord.replies`, for each device's last measured reply.
-        self.measured: dict[str, list[float | None]] = {
-            name: [None] * devices for name in ("distance", "seconds")
-        }
-        self.bytes: Bytes = {way: {"payload": 0, "message": 0} for way in _DIRECTIONS}
-        self.device_bytes: DeviceBytes = {
-            way: {"payload": [0] * devices, "message": [0] * devices} for way in _DIRECTIONS
-        }
+        self.measured: ReplyMeasures = {name: [None] * devices for name in ("distance", "seconds")}
+        nothing = ByteCount(devices)
+        self.bytes, self.device_bytes = nothing.totals(), nothing.by_device()
         self.streams: dict[str, dict[str, Any]] = {}  # summed `RoundRecord.stream_bytes`
         self.framing: dict[str, dict[str, int]] = {way: {} for way in _DIRECTIONS}
 
     def add(self, record: RoundRecord) -> None:
-        """Add the next round."""
         self.rounds, self.seconds = record.round + 1, self.seconds + record.seconds
         if self.simulated_seconds is not None or not record.round:
             self.simulated_seconds = record.simulated_seconds
@@ -104,8 +100,16 @@ class Totals:
 
     @property
     def faults(self) -> dict[str, int]:
-        """The number of missing, rejected and stray replies of all devices."""
         return {kind: sum(self.replies[kind]) for kind in FAULTS}
+
+    def usage(self, device: int) -> dict[str, Any]:
+        """A device's replies, its share of the steps, and the mean age of its updates."""
+        counted = self.counted[device]
+        return {
+            "replies": self.replies["accepted"][device],
+            "counted": counted / max(self.rounds - self.skipped, 1),
+            "mean": self.staleness_sum[device] / counted if counted else None,
+        }
 
     def rarely_counted(self) -> list[int]:
         """The devices whose updates were usually missing from the rounds that could use them."""
@@ -117,25 +121,44 @@ class Totals:
         return [i for i in rare if rejected[i] <= accepted[i] and i not in self.excluded]
 
     def row(self, record: RoundRecord) -> dict[str, float]:
-        """A flat dictionary of numbers for tables and plots, after `record` has been added.
+        """Flat numbers for tables and plots, after `record` has been added; NaN if not finite.
 
-        It contains the number of closed `rounds`, the metrics and `update_norm` (NaN if not
-        finite), this round's reply counts, and cumulative `seconds` and bytes (`up_payload_bytes`,
-        `down_message_bytes`, and so on).
+        The reply counts are those of this round. The seconds and bytes are cumulative.
         """
-        measured = {**record.metrics, "update_norm": record.update_norm}
-        simulated = self.simulated_seconds
+        measured = {"rounds": self.rounds, **record.metrics, "update_norm": record.update_norm}
+        row = {name: math.nan if value is None else value for name, value in measured.items()}
+        row |= {kind: len(ids) for kind, ids in record.replies_by_kind(self.devices).items()}
+        for way, layers in self.bytes.items():
+            row |= {f"{way}_{layer}_bytes": count for layer, count in layers.items()}
+        row["seconds"] = self.seconds
+        if self.simulated_seconds is not None:
+            row["simulated_seconds"] = self.simulated_seconds
+        return row
+
+    def summary(self) -> dict[str, Any]:
+        """The keys of summary.json about bytes and replies."""
+        streams = sorted(map(dict, self.streams.values()), key=lambda stream: stream["devices"])
+        for stream in streams:  # only the layers that were counted in the whole run
+            for way, layers in self.bytes.items():
+                stream[way] = {x: count for x, count in stream[way].items() if x in layers}
+        result: dict[str, Any] = dict(bytes=self.bytes, devices=self.device_bytes, streams=streams)
+        if added := overhead(self.bytes, self.framing):
+            result["overhead"] = added
+        faults = [{kind: self.replies[kind][i] for kind in FAULTS} for i in range(self.devices)]
+        by_device = {str(i): counts for i, counts in enumerate(faults) if any(counts.values())}
+        result["accepted"] = sum(self.replies["accepted"])
+        return result | {"faults": {**self.faults, "by_device": by_device}}
+
+    def audit_summary(self, load: int) -> dict[str, Any]:
+        """The key `audit` of summary.json; `load` is the number of subsets in an update."""
+        searched = sum(rollback["recomputed"] for rollback in self.rollbacks)
+        updates = {"devices": self.updates, "audits": self.audited, "rollbacks": searched}
         return {
-            "rounds": self.rounds,
-            **{name: math.nan if value is None else value for name, value in measured.items()},
-            **{kind: len(ids) for kind, ids in record.replies_by_kind(self.devices).items()},
-            **{
-                f"{way}_{layer}_bytes": count
-                for way, layers in self.bytes.items()
-                for layer, count in layers.items()
-            },
-            "seconds": self.seconds,
-            **({} if simulated is None else {"simulated_seconds": simulated}),
+            "replies": self.audited,
+            "state_bytes": self.state_bytes,
+            "caught": self.findings,
+            "rollbacks": self.rollbacks,
+            "subset_gradients": {name: load * count for name, count in updates.items()},
         }
 
     def to_json(self) -> str:
@@ -144,7 +167,6 @@ class Totals:
 
     @classmethod
     def from_json(cls, text: str) -> "Totals":
-        """The inverse of `to_json`."""
         values = json.loads(text)
         totals = cls(values["devices"])
         vars(totals).update(values)
@@ -159,8 +181,7 @@ class Totals:
         self.updates += len(by_kind["accepted"]) + len(invalid)
         for device in by_kind["accepted"]:
             self.last_accepted[device] = record.round
-        for name, numbers in record.replies.items():
-            for device in by_kind["accepted"]:
+            for name, numbers in record.replies.items():
                 self.measured[name][device] = numbers[device]
         for device, reason in (*record.stray, *record.participation.rejected.items()):
             self.reasons[device] = reason
@@ -233,17 +254,42 @@ class Totals:
         return table if _has_traffic(self.bytes) else None
 
 
-def summarize_audits(totals: Totals, load: int) -> dict[str, Any]:
-    """The key `audit` of summary.json; `load` is the number of subsets in an update."""
-    searched = sum(rollback["recomputed"] for rollback in totals.rollbacks)
-    updates = {"devices": totals.updates, "audits": totals.audited, "rollbacks": searched}
-    return {
-        "replies": totals.audited,
-        "state_bytes": totals.state_bytes,
-        "caught": totals.findings,
-        "rollbacks": totals.rollbacks,
-        "subset_gradients": {name: load * count for name, count in updates.items()},
-    }
+def describe_audits(summary: Mapping[str, Any]) -> list[str]:
+    """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
+    audit, planned = summary["audit"], summary["experiment"]["rounds"]
+    text = f"{audit['replies']:,} updates recomputed"
+    if audit["state_bytes"]:
+        text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
+    rollbacks = [RollbackRecord(**each) for each in audit["rollbacks"]]
+    if repeated := sum(each.discarded for each in rollbacks):
+        text += f"; {repeated:,} rounds discarded"
+    if (added := summary["rounds"] - planned - repeated) > 0:
+        text += f"; {added} extra rounds after a failed audit near the end"
+    gradients = audit["subset_gradients"]
+    cost = (
+        f"{sum(gradients.values()):,} subset gradients in total: {gradients['devices']:,} on "
+        f"devices, {gradients['audits']:,} for audits, {gradients['rollbacks']:,} for rollbacks"
+    )
+    findings = [Finding(**each) for each in audit["caught"]]
+    events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
+    sentences = [each.sentence for each in sorted(events, key=lambda each: each.round)]
+    searched = {device for each in rollbacks for device in each.devices}
+    if left := sorted({each.device for each in findings if each.out} - searched):
+        sentences.append(f"the model may contain wrong updates from devices {write_ids(left)}")
+    return [text if findings else f"{text}; all were correct", cost, *sentences]
+
+
+def staleness_advice(needed: int, max_staleness: int) -> str:
+    """Name the setting with which an update counts until the next one replaces it."""
+    if not max_staleness:
+        return (
+            "the replies arrive after the grace period; raise or remove [devices] grace, or set "
+            f"[devices] max_staleness = {needed} to use late replies"
+        )
+    return (
+        f"an update is up to {needed} rounds old when the next one arrives, but it expires after "
+        f"{max_staleness}; set [devices] max_staleness = {needed}"
+    )
 
 
 def _has_traffic(counts: Bytes) -> bool:

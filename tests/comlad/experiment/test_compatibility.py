@@ -9,7 +9,8 @@ from expected_errors import raises
 
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS, Plain
-from comlad.experiment import CONFLICTS, Conflict, prepare, read_experiment
+from comlad.experiment import CONFLICTS, prepare, read_experiment
+from comlad.experiment._compatibility import Conflict
 
 BASE = {
     "rounds": 2,

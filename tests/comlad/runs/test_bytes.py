@@ -1,9 +1,9 @@
 import json
 
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount, Direction, Layer, MessagePart
 
 UP, DOWN = Direction.UP, Direction.DOWN
-PAYLOAD, MESSAGE = Layer.PAYLOAD, Layer.MESSAGE
+MESSAGE = Layer.MESSAGE
 
 
 def test_starts_with_zeros() -> None:
@@ -20,7 +20,7 @@ def test_counts_a_stream_of_one_device_for_that_device() -> None:
     byte_count = ByteCount(4)
 
     byte_count.add(UP, MESSAGE, (3,), 10)
-    byte_count.add(UP, MESSAGE, (3,), 5, slot=0)
+    byte_count.add_message(UP, [(3,)], 5, parts=[MessagePart(0, 0, 5)])
 
     assert byte_count.by_device()["up"]["message"] == [0, 0, 0, 15]
     assert byte_count.by_stream() == []
@@ -29,7 +29,7 @@ def test_counts_a_stream_of_one_device_for_that_device() -> None:
 def test_counts_a_slot_for_its_device() -> None:
     byte_count = ByteCount(4)
 
-    byte_count.add(DOWN, PAYLOAD, (3, 1), 10, slot=1)
+    byte_count.add_message(DOWN, [(3, 1)], 12, parts=[MessagePart(1, 10, 12)])
 
     assert byte_count.by_device()["down"]["payload"] == [0, 10, 0, 0]
 
@@ -37,8 +37,7 @@ def test_counts_a_slot_for_its_device() -> None:
 def test_counts_shared_bytes_once_for_the_stream() -> None:
     byte_count = ByteCount(4)
 
-    byte_count.add(DOWN, MESSAGE, (3, 1), 100)
-    byte_count.add(DOWN, MESSAGE, (3, 1), 2, slot=0)
+    byte_count.add_message(DOWN, [(3, 1)], 102, parts=[MessagePart(0, 0, 2)])
 
     assert byte_count.by_device()["down"]["message"] == [0, 0, 0, 2]
     assert byte_count.by_stream() == [
