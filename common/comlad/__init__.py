@@ -1,25 +1,11 @@
 """Byzantine-robust, communication-efficient distributed training.
 
+Examples:
     result = comlad.run("digits.toml", {"step.learning_rate": 0.1})
     comparison = comlad.study("compare.toml")
     byzantine = comlad.attack(honest, "alie", f=4)
     update = comlad.aggregate([*honest, *byzantine], "krum", f=4)
     with comlad.join(model) as run: ...  # make a training script a device
-
-The main packages are:
-
-    experiment      reads and validates an experiment file
-    method          the stages of a round, built once from the experiment
-    engine          one round on the server and on a device, without I/O
-    session         a sequence of rounds, and the single-process simulation
-    wire            encodes messages, and validates the messages of peers
-    runs            round records and summaries
-    audit, privacy  recomputation of sampled updates; differential privacy
-    config          TOML parsing, validation and plug-in registries
-    process         process-wide resources, such as memory and threads
-
-The components that an experiment selects are in `problems`, `coding`, `estimators`, `compression`,
-`attacks`, `aggregation` and `steps`.
 """
 
 from importlib import import_module

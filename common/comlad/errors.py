@@ -7,17 +7,6 @@ import traceback
 from enum import IntEnum
 from typing import Literal
 
-__all__ = [
-    "AttackError",
-    "ComladError",
-    "ConfigError",
-    "ErrorCode",
-    "MessageError",
-    "RoundError",
-    "Status",
-    "describe_exception",
-]
-
 ErrorCode = Literal[
     # Settings, options and files.
     "invalid-value",  # out of range, or malformed
@@ -87,15 +76,13 @@ class ConfigError(ComladError):
 class MessageError(ComladError):
     """A message from another process that is rejected; the sender receives `status`."""
 
-    code: ErrorCode = "invalid-value"
-
     def __init__(
         self,
         message: str,
         status: Status = Status.INVALID_ARGUMENT,
         *,
         key: str = "",
-        code: ErrorCode | None = None,
+        code: ErrorCode = "invalid-value",
     ) -> None:
         super().__init__(message, key=key, code=code)
         self.status = status

@@ -30,8 +30,10 @@ def load(*directories: str | Path) -> "DataFrame":
     if 0 < len(studies) < len(directories):
         message = f"{studies[0]} contains a study; load studies and single runs separately"
         raise ConfigError(message, code="conflict")
-    rows = _study_rows if studies else _run_rows
-    return data_frame(row for directory in directories for row in rows(directory))
+    if studies:
+        return data_frame(row for study in studies for row in _study_rows(study))
+    rows = ({"run": str(run), **row} for run in directories for row in RunReader(Path(run)).rows())
+    return data_frame(rows)
 
 
 def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
@@ -42,10 +44,6 @@ def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
         message = "loading results requires pandas; run pip install pandas"
         raise ConfigError(message, code="not-installed") from error
     return DataFrame(list(rows))
-
-
-def _run_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
-    return ({"run": str(directory), **row} for row in RunReader(Path(directory)).rows())
 
 
 def _study_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
