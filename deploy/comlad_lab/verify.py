@@ -31,15 +31,7 @@ from comlad.engine import (
 )
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
-from comlad.runs import (
-    Participation,
-    RunReader,
-    metrics_to_json,
-    model_sha256,
-    printable,
-    reading,
-    summarize_audits,
-)
+from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Replay, Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
@@ -111,7 +103,7 @@ def _has_totals(run: RunReader) -> bool:
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
         "accepted": sum(totals.replies["accepted"]),
-        "audit": summarize_audits(totals, load),
+        "audit": totals.audit_summary(load),
     }
     found = summary | {"loss": summary["loss"]["final"]}
     return all(found[key] == value for key, value in expected.items())

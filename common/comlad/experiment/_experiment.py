@@ -115,7 +115,6 @@ class Experiment:
 
     @property
     def device_state(self) -> StateLayout:
-        """The state that a device keeps between rounds."""
         return StateLayout(self.estimator, self.local.optimizer)
 
     @property
@@ -133,6 +132,11 @@ class Experiment:
     def keeps_subsets(self) -> bool:
         """True if device k computes only subset k in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
+
+    @property
+    def byzantine(self) -> frozenset[int]:
+        """The Byzantine devices, unless they are redrawn in every round."""
+        return byzantine_devices(self.devices, self.seed)
 
     @property
     def subsets_per_device(self) -> int:
@@ -169,13 +173,11 @@ class Experiment:
         would_be_lost = self.keeps_subsets and devices.byzantine_count and not devices.redraw
         if not (would_be_lost and isinstance(problem, SampleData) and problem.splits_among_honest):
             return problem.load(devices.count, self.seed)
-        byzantine = byzantine_devices(devices, self.seed)
-        data = problem.load(devices.count - len(byzantine), self.seed)
+        data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
-        return data.with_copies(byzantine, run_generator(seed, Stream.COPIES))
+        return data.with_copies(self.byzantine, run_generator(seed, Stream.COPIES))
 
     def _check_tolerance(self) -> None:
-        """Check that the aggregator and the gradient code withstand f Byzantine devices."""
         devices, aggregator, key = self.devices, self.aggregator, "[devices] tolerate"
         if weights_by_samples(self.problem):
             with error_context("[aggregator]"):
@@ -187,7 +189,7 @@ class Experiment:
         with error_context("[aggregator]"):
             aggregator.check_run(devices.aggregated, devices.tolerated_per_round)
             if isinstance(rule := aggregator.rule, UsesTrustedDevice) and not devices.redraw:
-                is_honest = rule.trusted not in byzantine_devices(devices, self.seed)
+                is_honest = rule.trusted not in self.byzantine
                 require(is_honest, "trusted", rule.trusted, "must be an honest device")
         cached, f = devices.participants * (devices.max_staleness + 1), devices.tolerated
         if devices.max_staleness and (

@@ -11,7 +11,8 @@ from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective
 from comlad.runs import Totals
 
-SavedHooks = Mapping[str, HookState]
+Saved = Mapping[str, HookState]  # by the name of the hook
+Hooks = Iterable[RoundHook]
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,6 @@ class Feature:
         return ()
 
     def adapt(self, method: Method) -> Method:
-        """Replace stages of the method."""
         return method
 
     def method_warnings(self, method: Method) -> Iterable[str]:
@@ -80,9 +80,7 @@ class Feature:
     def configure(self, roster: Roster) -> None:
         """Set up a new roster."""
 
-    def hooks(
-        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
-    ) -> Iterable[RoundHook]:
+    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
         return ()
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:

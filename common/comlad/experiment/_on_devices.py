@@ -28,8 +28,7 @@ from comlad.rng import device_key
 
 def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prepared:
     """Prepare the experiment again with the feature scales that the devices have reported."""
-    experiment = prepared.experiment
-    problem = experiment.problem
+    experiment, problem = prepared.experiment, prepared.experiment.problem
     assert is_on_devices(problem)
     scaled, warnings = with_common_scales(problem, stated, experiment.devices.tolerated)
     return _with_warnings(prepare(replace(experiment, problem=cast("Problem", scaled))), warnings)

@@ -8,40 +8,32 @@ import numpy as np
 from comlad.coding import DecodableCoding, coded_dtype
 from comlad.compression import (
     COMPRESSORS,
-    Buffer,
     Compressor,
-    Draws,
     HasErrorBounds,
     Identity,
     Sparsifier,
     SupportsMask,
     chain_stages,
     mask_scope,
-    matches_its_bytes,
     preserved_structure,
 )
 from comlad.config import error_context, require, unknown
 from comlad.datasets import is_on_devices
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError
 from comlad.estimators import CompressionBounds
-from comlad.experiment._custom_components import check_custom_components
+from comlad.experiment._custom_components import check_compressor_bytes, check_custom_components
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.device_data import load_data
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
 from comlad.problems import FiniteSumObjective, Objective, Pretrained
-from comlad.rng import Stream, run_generator
 from comlad.runs import SITE_PREFIX
 from comlad.steps import DependsOnRounds
 
 
 def prepare(experiment: Experiment) -> Prepared:
-    """Load the data, check the experiment against it, and resolve the remaining defaults.
-
-    Raises:
-        ConfigError: The data cannot be read, or the experiment does not fit it.
-    """
+    """Load the data and resolve the defaults; raises ConfigError if the data does not fit."""
     with error_context("[problem]"):
         try:
             if isinstance(experiment.problem, Pretrained):
@@ -63,10 +55,9 @@ def prepare(experiment: Experiment) -> Prepared:
     with error_context("[sampling]"):
         is_unknown = is_on_devices(problem) and experiment.sampling.batch_size is not None
         share = None if is_unknown else experiment.sampling.share(objective)
-    bounds = _compression_bounds(compressor, experiment.coding.width(objective.dimension), share)
+    bounds = _bounds(compressor, experiment.coding.width(objective.dimension), share)
     estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves
-    step = experiment.step
-    if isinstance(step, DependsOnRounds):
+    if isinstance(step := experiment.step, DependsOnRounds):
         with error_context("[step]"):
             step = step.resolved(experiment.rounds)
     evaluation = experiment.evaluation.resolved(objective)
@@ -87,19 +78,13 @@ def prepare(experiment: Experiment) -> Prepared:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
     prepared = Prepared(experiment, data, objective, evaluated)
     prepared.check_features()
-    prepared.initial_buffers()  # fails before any file is written if `start_from` lacks them
-    _check_monitored(prepared)
-    return prepared
-
-
-def _check_monitored(prepared: Prepared) -> None:
-    """Raise ConfigError if [evaluation] selects models by a metric that the server lacks."""
-    name = prepared.evaluation.monitored
-    if name and not name.startswith(SITE_PREFIX):
-        metrics = prepared.evaluate(prepared.initial_model(), buffers=prepared.initial_buffers())
+    buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
+    if (name := evaluation.monitored) and not name.startswith(SITE_PREFIX):
+        metrics = prepared.evaluate(prepared.initial_model(), buffers=buffers)
         if name not in metrics:
             with error_context("[evaluation]"):
                 raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
+    return prepared
 
 
 def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
@@ -109,16 +94,14 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
         compressor = replace(compressor, dtype="float32" if dtype == np.float32 else "float64")
     compressor.check(width)
     if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
-        _check_bytes(compressor, width, dtype)
+        check_compressor_bytes(compressor, width, dtype)
     # The compatibility table covers the codes that require equality.
     if isinstance(coding, DecodableCoding) and coding.requires != "equality":
         _check_linear(compressor, width // objective.dimension)
     return compressor
 
 
-def _compression_bounds(
-    compressor: Compressor, width: int, share: float | None
-) -> CompressionBounds:
+def _bounds(compressor: Compressor, width: int, share: float | None) -> CompressionBounds:
     bounds = compressor if isinstance(compressor, HasErrorBounds) else None
     stages = chain_stages(compressor)
     bounded = [stage for stage in stages if isinstance(stage, HasErrorBounds)]
@@ -135,26 +118,6 @@ def _compression_bounds(
 
 def _kinds(compressor: Compressor) -> str:
     return " + ".join(COMPRESSORS.kind_of(stage) for stage in chain_stages(compressor))
-
-
-def _check_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
-    """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
-    rng, key = run_generator(0, Stream.DATA), bytes(16)
-    payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
-    for data in (payload.value_bytes, payload.index_bytes):
-        if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
-            message = f"{compressor!r} returned {type(data)} instead of bytes; call .tobytes()"
-            raise ConfigError(message, code="wrong-type")
-    size, most = len(payload.value_bytes) + len(payload.index_bytes), compressor.max_bytes(width)
-    if size > most:
-        message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {most}"
-        raise ConfigError(message, code="mismatch")
-    try:
-        if not matches_its_bytes(payload, compressor, width, key):
-            raise MessageError("the decoded values differ from the payload's values")
-    except MessageError as error:
-        message = f"{compressor!r} cannot read its own bytes back: {error}"
-        raise ConfigError(message, code="mismatch") from error
 
 
 def _check_linear(compressor: Compressor, parts: int) -> None:

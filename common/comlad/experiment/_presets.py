@@ -218,7 +218,6 @@ def _fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str
 def _with_common_defaults(
     preset: DiLoCo | SparseLoCo | RobustLowBandwidth, given: Given, method: Table
 ) -> Table:
-    """Add the defaults that all presets with a local optimizer share."""
     aggregator: Table = {"kind": "mean"}
     if given.devices.tolerate or given.devices.tolerated:
         aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}

@@ -1,9 +1,11 @@
-"""Find the TCP connections of gRPC, and read their kernel counters (TCP_INFO, Linux only).
+"""Find the TCP connections of gRPC, read their kernel counters, and tune them (Linux only).
 
 gRPC does not expose its sockets, so they are found among the open files by the peer's address.
 Descriptors are reused, so the index holds only hints: every result is verified on a duplicate.
 """
 
+import argparse
+import errno
 import os
 import socket
 import stat
@@ -16,6 +18,9 @@ from ipaddress import ip_address
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from comlad.config import is_loopback
+from comlad.errors import ConfigError
+
 Address = tuple[str, int]
 
 # The fields of `TcpInfo` in Linux's struct tcp_info, as of 4.19 (include/uapi/linux/tcp.h).
@@ -25,6 +30,14 @@ _ESTABLISHED = 1
 _UNKNOWN, _INDEXED, _COUNTED = range(3)
 # A quick search ends after this many closed descriptors.
 _MAX_GAPS = 32
+
+AUTO, SYSTEM = "auto", "system"
+# Without this limit the kernel accepts megabytes, which delay later messages on a slow link, and
+# are still sent after a run has counted its bytes.
+_MAX_UNSENT_BYTES = 2**16
+# Below this round-trip time, cubic recovers from loss quickly. On a virtual link without a rate
+# limit, BBR's pacing and the limit on unsent bytes made transfers 1.6 to 3 times as long.
+_LAN_RTT_US = 1000
 
 
 class TcpInfo(NamedTuple):
@@ -209,3 +222,58 @@ def normalize_address(host: str) -> str:
     """The canonical form of an IP address: IPv4 for an IPv4-mapped IPv6 address."""
     address = ip_address(host.partition("%")[0])
     return str(getattr(address, "ipv4_mapped", None) or address)
+
+
+class CongestionControl:
+    """Applies the --congestion option; raises ConfigError if it names an unavailable algorithm.
+
+    Cubic, the default of most systems, takes every lost packet as a sign of congestion, and is
+    therefore slow on lossy links. BBR measures the rate instead (Cardwell et al., ACM Queue 2016).
+    """
+
+    def __init__(self, choice: str = AUTO) -> None:
+        self._choice = choice
+        self.warnings: list[str] = []  # why "auto" could not select BBR; at most one entry
+        if choice not in (AUTO, SYSTEM):
+            with socket.socket() as probe:
+                if problem := _select(choice, probe):
+                    message = f"--congestion {choice} is unavailable: {problem}"
+                    raise ConfigError(message, key="--congestion", code="unavailable")
+
+    def apply(self, tcp: TcpCounter | None, address: str) -> str | None:
+        """Tune the connection to HOST:PORT, and return a warning on the first failure."""
+        is_far = not is_loopback(address)
+        if tcp and (is_far := tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US):
+            tcp.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+        if self._choice == SYSTEM or (self._choice == AUTO and not is_far):
+            return None
+        name = "bbr" if self._choice == AUTO else self._choice
+        problem = _select(name, None if tcp is None else tcp.socket)
+        if problem is None or self.warnings:
+            return None
+        effect = f"cannot use TCP congestion control {name}, so packet loss slows transfers"
+        self.warnings.append(f"{effect}: {problem}, or pass --congestion system")
+        return self.warnings[0]
+
+
+def _select(name: str, connection: socket.socket | None) -> str | None:
+    """Set the algorithm of a socket; if that fails, return the problem and its fix."""
+    if sys.platform != "linux":
+        return "only Linux lets a program choose the algorithm; use a Linux host"
+    try:
+        if connection is not None:  # otherwise it has already closed, or is shared
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name.encode())
+    except OSError as error:
+        if error.errno == errno.EPERM:
+            return "it is not allowed; add it to the sysctl net.ipv4.tcp_allowed_congestion_control"
+        return f"the kernel does not provide it; run sudo modprobe tcp_{name} on the host"
+    return None
+
+
+def add_congestion_option(parser: argparse.ArgumentParser) -> None:
+    text = (
+        "TCP congestion control for the data that this program sends: 'auto' selects BBR for peers "
+        "at least 1 ms away, 'system' keeps the system's default, and a name such as 'cubic' "
+        "selects that algorithm (default: %(default)s)"
+    )
+    parser.add_argument("--congestion", default=AUTO, metavar="NAME", help=text)

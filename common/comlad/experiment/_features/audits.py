@@ -19,13 +19,13 @@ from comlad.audit import (
 from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
 from comlad.datasets import weights_by_samples
-from comlad.engine import Roster, RoundHook, ServerState
+from comlad.engine import Roster, ServerState
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._loaded import Feature, SavedHooks
+from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import Method
 from comlad.problems import rounding_bound
-from comlad.runs import Totals, summarize_audits
+from comlad.runs import Totals
 
 
 class Audits(Feature):
@@ -86,9 +86,7 @@ class Audits(Feature):
             raise ConfigError(message, key="audit.heterogeneous", code="conflict")
         return replace(method, trailer_bytes=COMMITMENT_BYTES * needs_commitments(method.state))
 
-    def hooks(
-        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
-    ) -> Iterator[RoundHook]:
+    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
         rounds, own = self.experiment.rounds, saved.get(Auditor.name)
@@ -100,7 +98,7 @@ class Audits(Feature):
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        return {"audit": summarize_audits(totals, self.experiment.subsets_per_device)}
+        return {"audit": totals.audit_summary(self.experiment.subsets_per_device)}
 
 
 def reassigns_subsets(experiment: Experiment) -> bool:

@@ -52,9 +52,8 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def _compression_warnings(experiment: Experiment) -> Iterator[str]:
-    step, aggregator = experiment.step, experiment.aggregator
+    step, aggregator, estimator = experiment.step, experiment.aggregator, experiment.estimator
     has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
-    estimator = experiment.estimator
     if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
         yield (
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "
