@@ -19,10 +19,8 @@ def invalid(
 ) -> ConfigError:
     """The error for an invalid value: "[coding] load must be at least 1, but is 0; HINT".
 
-    Args:
-        key: The setting as users write it: "load", "[coding] load" or "--listen".
-        requirement: A short predicate that starts with "must".
-        hint: The reason or the fix, if the requirement does not make it obvious.
+    `key` is the setting as users write it: "load", "[coding] load" or "--listen". `requirement`
+    starts with "must". `hint` gives the reason or the fix, unless it is obvious.
     """
     message = f"{key} {requirement}, but is {_as_written(value)}"
     return ConfigError(f"{message}; {hint}" if hint else message, key=_dotted(key), code=code)

@@ -18,14 +18,10 @@ Settings = Mapping[str, str] | None
 def unknown(
     what: str, name: str, known: Iterable[str], table: str = "", settings: Settings = None
 ) -> ConfigError:
-    """The error for an unknown name.
+    """The error for an unknown "key" of a `table`, "option", "command", "family" or component.
 
     Its code is "renamed" for a different spelling of a known name and for the names in
     _aliases.toml, and "unknown-name" otherwise.
-
-    Args:
-        what: The type of name: "key", "option", "command", "family", or a family's name.
-        table: The experiment table that contains the key, if any.
     """
     names, plain = sorted(known), _normalized(name)
     key = name if what in ("key", "option") else "kind"

@@ -178,7 +178,8 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
 def _load(key: str, path: PurePath, name: str) -> str:
     """Return the absolute reference; a {device} in `data` loads one function per device."""
     path = Path(path).resolve()
-    module, names = _execute(path), [name]
+    module = _execute(path)
+    names = [name]
     if key == "data" and DEVICE_ID in name:
         numbered = (name.replace(DEVICE_ID, str(device)) for device in count())
         names = list(takewhile(lambda each: each in vars(module), numbered))
@@ -291,8 +292,9 @@ def source_digests(path: Path) -> dict[str, bytes]:
     scope = root / path.relative_to(root).parts[0] if is_installed else root
     while waiting:
         file = waiting.pop()
-        name = file.is_relative_to(scope) and file.relative_to(root).as_posix()
-        if name and name not in digests:
+        if not file.is_relative_to(scope):
+            continue
+        if (name := file.relative_to(root).as_posix()) not in digests:
             digests[name] = sha256(text := read_file(file)).digest()
             waiting += _module_files(root, file.relative_to(root).parent.parts)
             for level, parts in _imports(text):

@@ -50,13 +50,9 @@ def with_device_data(
 ) -> Prepared:
     """Load the devices' own samples, so that all devices can run on this machine.
 
-    Args:
-        source: A data source as in the key `data`, with {device} as a placeholder for the ID.
-        reporting: The devices that hold out some samples to report metrics on.
-        devices: The devices that have samples (default: all); other updates are meaningless.
-
-    Raises:
-        ConfigError: The server has the data itself, or a device's data does not fit the problem.
+    `source` is as in the key `data`, with {device} for the ID; ConfigError is raised if it does not
+    fit. The `reporting` devices hold out samples to report metrics on. Only the `devices` (default:
+    all) get samples, and the updates of the others are meaningless.
     """
     problem, count = prepared.experiment.problem, prepared.experiment.devices.count
     if not is_on_devices(problem):

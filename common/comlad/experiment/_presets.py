@@ -42,8 +42,6 @@ class Given(NamedTuple):
 
 
 class Preset(Protocol):
-    """A bundle of default settings."""
-
     needs_optimizer: ClassVar[bool]
 
     def defaults(self, given: Given) -> Table:

@@ -72,7 +72,8 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
     """Warn if the saved model may have been trained on samples that are now held out."""
     if start_from is None or is_on_devices(problem):
         return
-    own, run = getattr(problem, "data_seed", None), f"start_from = {start_from!r}: that run"
+    own = getattr(problem, "data_seed", None)
+    run = f"start_from = {start_from!r}: that run"
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
         earlier = tables["problem"].get("data_seed", tables["seed"])

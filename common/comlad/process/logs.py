@@ -9,10 +9,10 @@ from pythonjsonlogger.json import JsonFormatter
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
     levels = ["debug", "info", "warning", "error"]
-    text = "minimum level of log messages; debug adds tracebacks (default: %(default)s)"
-    parser.add_argument("--log-level", default="info", choices=levels, help=text)
-    text = "text, or a JSON object per line (default: %(default)s)"
-    parser.add_argument("--log-format", default="text", choices=["text", "json"], help=text)
+    level = "minimum level of log messages; debug adds tracebacks (default: %(default)s)"
+    parser.add_argument("--log-level", default="info", choices=levels, help=level)
+    form = "text, or a JSON object per line (default: %(default)s)"
+    parser.add_argument("--log-format", default="text", choices=["text", "json"], help=form)
 
 
 def start_logging(level: str, form: str) -> None:

@@ -50,11 +50,8 @@ def exit_in_time(
 
     After a signal the deadline outlives the block, because Python waits for threads at exit. uvloop
     takes over the wakeup descriptor when it starts, so enter the block inside a coroutine.
-
-    Args:
-        status: The exit status of a forced exit.
-        report: Called with the reason before a forced exit.
-        stop: Called with the first signal, in another thread.
+    `stop` is called with the first signal, in another thread. A forced exit calls `report` with
+    the reason, and has the exit `status`.
     """
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
@@ -80,8 +77,6 @@ def exit_in_time(
 
 
 class _Deadline:
-    """The background threads of `exit_in_time`."""
-
     def __init__(
         self, status: int, report: Callable[[str], object], stop: Callable[[signal.Signals], object]
     ) -> None:

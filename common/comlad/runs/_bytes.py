@@ -16,9 +16,7 @@ from numpy.typing import NDArray
 
 
 class Direction(IntEnum):
-    """Uplink (device to server) or downlink."""
-
-    UP = 0
+    UP = 0  # from a device to the server
     DOWN = 1
 
 

@@ -31,16 +31,12 @@ _OPTIONAL = "decode_failed", "stops_early", "sites", "framing", "replies", "phas
 
 
 class Finding(NamedTuple):
-    """A failed audit of a device's reply in a round.
-
-    Args:
-        kind: "wrong" if the reply differs from the recomputed one, "earlier" if a lookback found a
-            wrong reply, "unanswered" if the device did not send its estimator state, "key" if it
-            shares its key with an excluded device.
-    """
+    """A failed audit of a device's reply in a round."""
 
     device: int
     round: int
+    # The reply differs from the recomputed one; a lookback found a wrong reply; the device did not
+    # send its estimator state; it shares its key with an excluded device.
     kind: Literal["wrong", "earlier", "unanswered", "key"]
     reason: str
     out: bool = True  # the device is excluded from the run as a result
@@ -175,9 +171,7 @@ class Participation:
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
-    """The record of round t: its result, participation and bytes."""
-
-    round: int
+    round: int  # t
     update_norm: float | None  # ‖x_{t+1} − x_t‖; None if it is not finite
     participation: Participation
     bytes: Bytes
@@ -199,9 +193,12 @@ class RoundRecord:
     simulated_seconds: float | None = None  # the simulated time at which the round closed
 
     def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
-        part, stray = self.participation, [device for device, _ in self.stray]
-        accepted = part.accepted(count)
-        return dict(accepted=accepted, missing=part.missing, rejected=part.rejected, stray=stray)
+        return {
+            "accepted": self.participation.accepted(count),
+            "missing": self.participation.missing,
+            "rejected": self.participation.rejected,
+            "stray": [device for device, _ in self.stray],
+        }
 
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
 from comlad.runs._bytes import BYTE_UNITS, Bytes
@@ -11,8 +12,18 @@ from comlad.runs._records import Finding, RollbackRecord
 from comlad.runs._totals import REPLY_KINDS, Totals
 
 # Column groups. "bytes" shows the outermost layer of each direction; "layers" shows all layers.
-_Counts = Literal["state", "replies", "staleness", "mean_staleness", "bytes", "layers"]
-Group = _Counts | Literal["claimed", "reported", "measured", "reason"]
+Group = Literal[
+    "state",
+    "replies",
+    "staleness",
+    "mean_staleness",
+    "bytes",
+    "layers",
+    "claimed",
+    "reported",
+    "measured",
+    "reason",
+]
 
 _CLAIM_FORMATS = dict(samples=",", held_out=",", round="", cut_short=",", mean_steps=".1f")
 _MAX_METRICS, _MAX_NAME = 6, 20
@@ -37,7 +48,7 @@ class DeviceStatus(NamedTuple):
     bytes: Bytes  # excluding the bytes shared with other devices
     last_round: int | None = None  # the last round in which its reply was accepted
     reason: str = ""  # the reason for its last rejected or stray reply
-    claimed: Mapping[str, Any] = {}  # as in summary.json
+    claimed: Mapping[str, Any] = MappingProxyType({})  # as in summary.json
     distance: float | None = None  # between its last measured update and the aggregate
     seconds: float | None = None  # the response time of that update
     unlike: str = ""  # its build, if its floating-point results differ from the server's
@@ -70,9 +81,9 @@ class RunStatus(NamedTuple):
     devices: tuple[DeviceStatus, ...]
     audited: int  # the number of recomputed replies
     rollbacks: tuple[str, ...]  # one sentence for each rollback
-    rounds_per_second: float | None = None  # averaged over about ten seconds
-    checkpoint_round: int | None = None  # the round at which the newest checkpoint resumes
-    certificates: Mapping[str, float] = {}  # expiry as Unix time, by certificate holder
+    rounds_per_second: float | None  # averaged over about ten seconds
+    checkpoint_round: int | None  # the round at which the newest checkpoint resumes
+    certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
 
     @classmethod
     def of(
@@ -97,6 +108,9 @@ class RunStatus(NamedTuple):
             devices=tuple(_device_status(totals, i, out.get(i, "")) for i in range(totals.devices)),
             audited=totals.audited,
             rollbacks=tuple(each.sentence for each in rollbacks if each.discarded),
+            rounds_per_second=None,
+            checkpoint_round=None,
+            certificates={},
         )
 
     @property
@@ -116,10 +130,16 @@ class RunStatus(NamedTuple):
 
 
 def _device_status(totals: Totals, device: int, caught: str) -> DeviceStatus:
-    accepted, missing, rejected, stray = (totals.replies[kind][device] for kind in REPLY_KINDS)
-    by_way = totals.device_bytes.items()
-    own = {way: {layer: layers[layer][device] for layer in layers} for way, layers in by_way}
-    status = DeviceStatus(device, accepted, missing, rejected, stray, own)._replace(
+    status = DeviceStatus(
+        device,
+        accepted=totals.replies["accepted"][device],
+        missing=totals.replies["missing"][device],
+        rejected=totals.replies["rejected"][device],
+        stray=totals.replies["stray"][device],
+        bytes={
+            way: {layer: counts[device] for layer, counts in layers.items()}
+            for way, layers in totals.device_bytes.items()
+        },
         last_round=totals.last_accepted[device],
         reason=printable(totals.reasons[device]),
         claimed=dict(totals.claimed[device]),
@@ -182,7 +202,8 @@ def device_table(
 
 def _rank(device: DeviceStatus) -> tuple[float, ...]:
     is_fine = _state(device) not in ("excluded", "offline", "late")
-    faults, sent = device.missing + device.rejected + device.stray, device.bytes["up"]["message"]
+    faults = device.missing + device.rejected + device.stray
+    sent = device.bytes["up"]["message"]
     return is_fine, -faults, device.counted or 0, -(device.mean_staleness or 0), -sent
 
 
