@@ -205,7 +205,7 @@ def test_keeps_the_range_of_a_redeclared_field() -> None:
 
 def test_every_built_in_component_checks_its_ranges() -> None:
     ranged = [
-        (cls, name)
+        (cls, name, [(), (0,)] if "tuple[" in str(hint) else [nan, "own.py:function"])
         for registry in REGISTRIES.values()
         for cls in registry.builtin.values()
         for name, hint in get_type_hints(cls, include_extras=True).items()
@@ -213,11 +213,12 @@ def test_every_built_in_component_checks_its_ranges() -> None:
     ]
 
     assert ranged
-    for cls, name in ranged:
+    for cls, name, candidates in ranged:
         required = {each.name: 3 for each in fields(cls) if each.default is MISSING}
         is_valid = next(predicate for key, predicate, _ in _ranges(cast("Any", cls)) if key == name)
+        value = next(each for each in candidates if not is_valid(each))
         with raises("invalid-value", name):
-            cls(**required | {name: "own.py:function" if is_valid(nan) else nan})
+            cls(**required | {name: value})
 
 
 def runs_the_checks(cls: type, bases: tuple[type, ...]) -> bool:
