@@ -22,8 +22,7 @@ import grpc.aio
 from comlad.config import SERVER_NAME, Keys, read_keys, split_address
 from comlad.errors import ConfigError
 from comlad.process import grpc_settings
-from comlad.process.congestion import CongestionControl
-from comlad.process.tcp import ConnectionIndex, TcpCounter
+from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
 from comlad_device._proxy import proxy_for

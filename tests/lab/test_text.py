@@ -3,7 +3,8 @@ from typing import Any
 
 import pytest
 
-from comlad.runs import FAULTS, readable_bytes
+from comlad.runs import readable_bytes
+from comlad.runs._totals import FAULTS
 from comlad_lab.text import describe_faults, describe_summary
 
 SUMMARY: dict[str, Any] = {

@@ -1,6 +1,6 @@
 """Experiments: read, validate and write their files, and load their data."""
 
-from comlad.experiment._compatibility import CONFLICTS, Conflict, Setup, check_compatibility
+from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import HeldOutEvaluator, secrets_of
@@ -26,7 +26,6 @@ from comlad.experiment._warnings import experiment_warnings, run_warnings
 __all__ = [
     "CONFLICTS",
     "PRESETS",
-    "Conflict",
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",

@@ -1,4 +1,4 @@
-"""`Prepared`: an experiment that is ready to run. A session sees it only as a `Job`."""
+"""`Prepared`: the stages, initial model, evaluation and data of a run."""
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -9,21 +9,14 @@ import numpy as np
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
 from comlad.datasets import select_subsets
-from comlad.engine import (
-    DeviceGroup,
-    Roster,
-    RoundHook,
-    ServerState,
-    byzantine_devices,
-    device_group,
-)
+from comlad.engine import DeviceGroup, Roster, RoundHook, ServerState, device_group
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import can_evaluate, secrets_of
 from comlad.experiment._features.weights import sample_counts
-from comlad.experiment._loaded import Feature, Loaded, SavedHooks
+from comlad.experiment._loaded import Feature, Loaded, Saved
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.method import (
@@ -42,13 +35,11 @@ from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 
 class Prepared(Loaded):
-    """A loaded experiment that is ready to run."""
+    """A loaded experiment that is ready to run; `comlad.session.Job` documents most methods."""
 
     @property  # not cached: a reference cycle would keep the data in memory
     def features(self) -> list[Feature]:
         return [feature(self) for feature in features_of(self.experiment)]
-
-    # The interface for sessions and simulations.
 
     @cached_property
     def method(self) -> Method:
@@ -106,7 +97,7 @@ class Prepared(Loaded):
             feature.configure(roster)
         return roster
 
-    def hooks(self, roster: Roster, start: ServerState, saved: SavedHooks) -> list[RoundHook]:
+    def hooks(self, roster: Roster, start: ServerState, saved: Saved) -> list[RoundHook]:
         given = self.method, roster, start, saved
         return [hook for feature in self.features for hook in feature.hooks(*given)]
 
@@ -139,8 +130,6 @@ class Prepared(Loaded):
         for feature in self.features:
             summary |= feature.summary(samples, totals)
         return summary
-
-    # The data.
 
     def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
         """The subsets whose data these devices need: all that they can be assigned."""
@@ -183,7 +172,6 @@ class Prepared(Loaded):
         return weighting.warnings(aggregation)
 
     def check_features(self) -> None:
-        """Raise ConfigError if a feature does not work with the data."""
         for feature in self.features:
             feature.check()
 
@@ -241,8 +229,7 @@ def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -
     metrics, subsets = {}, np.arange(devices.count)
     is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
-        byzantine = byzantine_devices(devices, experiment.seed)
-        subsets = np.array([device for device in subsets if device not in byzantine])
+        subsets = np.setdiff1d(subsets, list(experiment.byzantine))
         states = {} if estimates is None else estimates.states
         vectors = [states.get(device, {}).get(ESTIMATE) for device in subsets.tolist()]
         if estimates is not None and all(vector is not None for vector in vectors):

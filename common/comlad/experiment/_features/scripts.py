@@ -9,7 +9,7 @@ from comlad.compression import Buffer
 from comlad.datasets import weights_by_samples
 from comlad.engine import Roster, RoundHook, ServerState
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment._loaded import Feature, SavedHooks
+from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
 
 
@@ -26,9 +26,7 @@ class TrainingScripts(Feature):
         is_weighted = weights_by_samples(self.experiment.problem)
         return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
 
-    def hooks(
-        self, method: Method, roster: Roster, start: ServerState, saved: SavedHooks
-    ) -> list[RoundHook]:
+    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
         return [_SampleCounts(roster)] if weights_by_samples(self.experiment.problem) else []
 
 
