@@ -11,6 +11,7 @@ import tomli_w
 from safetensors.numpy import save
 
 from comlad.estimators import Vector
+from comlad.files import replacing
 from comlad.problems import PROBLEMS, Objective, Problem
 
 __all__ = ["EXPORTED", "write_model_directory", "write_network"]
@@ -40,9 +41,8 @@ def write_model_directory(
     if len(buffers):
         np.save(directory / "buffers.npy", buffers)
     write_network(directory / EXPORTED, objective.with_buffers(buffers), model, mode_of=file)
-    with (draft := directory / "model.draft").open("wb") as stream:
+    with replacing(directory / "model.npy") as stream:  # last: it marks the directory as complete
         np.save(stream, model)
-    draft.replace(directory / "model.npy")  # last: its presence marks the directory as complete
 
 
 def write_network(export: Path, objective: Objective, model: Vector, mode_of: Path) -> None:

@@ -7,7 +7,7 @@ and data. The file works with both docker-compose 1.29 and `docker compose`.
 from pathlib import Path
 
 from comlad.config import require
-from comlad_deploy.files import write_generated_file
+from comlad.files import write_generated_file
 from comlad_deploy.templates import Values, render
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports

@@ -18,8 +18,8 @@ from comlad.datasets import is_on_devices
 from comlad.engine import process_groups
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment_file, write_experiment
+from comlad.files import write_generated_file
 from comlad.problems import NeuralNetwork
-from comlad_deploy.files import write_generated_file
 from comlad_deploy.templates import TEMPLATES, Values, render
 
 logger = logging.getLogger(__name__)

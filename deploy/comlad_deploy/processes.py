@@ -22,10 +22,10 @@ from comlad.config import require, write_ids
 from comlad.engine import Devices, process_groups
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
+from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy.emulation import Emulator, emulate, summarize
-from comlad_deploy.files import write_file
 from comlad_deploy.scripts import ScriptFailures, script_environment
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_server.audit_files import read_findings

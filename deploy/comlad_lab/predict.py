@@ -7,10 +7,10 @@ from pathlib import Path
 
 from comlad.datasets import Encoding
 from comlad.errors import ConfigError
+from comlad.files import csv_text, write_file
 from comlad.model_files import EXPORTED
 from comlad.prediction import Prediction, load_model
 from comlad.runs import read_summary
-from comlad_deploy.files import csv_text, write_file
 from comlad_lab.text import describe_scores
 from comlad_server.audit_files import AUDITS
 from comlad_server.output_directory import FINAL_FILES, SENT_ROUNDS

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from comlad.config import load_references, read_fields, require, unknown, with_assignments
 from comlad.datasets import SampleData, is_json_file, read_lines
 from comlad.errors import ConfigError
-from comlad_deploy.files import csv_text, write_file
+from comlad.files import csv_text, write_file
 
 _MAX_CLASSES = 20  # with more classes, their sample counts are not printed
 _LIBSVM = re.compile(

@@ -8,6 +8,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError
+from comlad.files import writing
 from comlad.method import LocalUpdate
 from comlad.model_files import EXPORTED, write_model_directory
 from comlad.problems import Arrays
@@ -34,13 +35,10 @@ class FinalModel:
         self._download = Datasets(what="final model")  # survives a reconnection
         if directory is None:
             return
-        try:
+        with writing(directory, "--save"):
             directory.mkdir(parents=True, exist_ok=True)
             if not os.access(directory, os.W_OK):
                 raise PermissionError("permission denied")
-        except OSError as error:
-            message = f"cannot write to the --save directory {directory} ({error})"
-            raise ConfigError(message, key="--save", code="unwritable") from error
         if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
             message = f"{directory} already contains {', '.join(found)}; choose a different --save"
             raise ConfigError(message, key="--save", code="exists")

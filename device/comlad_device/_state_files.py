@@ -9,11 +9,10 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +20,8 @@ from numpy.typing import NDArray
 from comlad.engine import DeviceState, DeviceStates, StateHistory
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
-from comlad.process.portability import lock, sync_directory
+from comlad.files import open_synced, replacing
+from comlad.process.portability import lock
 from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
@@ -106,10 +106,8 @@ class StateFiles:
             return name
 
         try:
-            with self._new_file("draft") as file:
+            with replacing(self.directory / _INDEX) as file:
                 file.write(json.dumps(history.to_json(name_of)).encode())
-            (self.directory / "draft").replace(self.directory / _INDEX)
-            sync_directory(self.directory)
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
@@ -133,7 +131,8 @@ class StateFiles:
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
         if (name := self._names.get(id(vector))) is None:
-            with self._new_file(name := f"{os.urandom(16).hex()}.npy") as file:
+            name = f"{os.urandom(16).hex()}.npy"
+            with open_synced(self.directory / name) as file:
                 np.save(file, vector, allow_pickle=False)
         return name
 
@@ -143,10 +142,3 @@ class StateFiles:
             vector = np.asarray(np.load(path, "r" if path.stat().st_size > _MAPPED_BYTES else None))
             self._vectors[name], self._names[id(vector)] = vector, name
         return self._vectors[name]
-
-    @contextmanager
-    def _new_file(self, name: str) -> Iterator[BinaryIO]:
-        with (self.directory / name).open("wb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())

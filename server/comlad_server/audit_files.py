@@ -25,11 +25,11 @@ from comlad.audit import Auditor, Case, SentReply, Verdict
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
+from comlad.files import replacing
 from comlad.method import Method
 from comlad.process.portability import sync_directory
 from comlad.rng import device_key
 from comlad.runs import Finding, RoundRecord, Totals, reading
-from comlad_server.checkpoint_files import replacing
 
 AUDITS = "audits"
 

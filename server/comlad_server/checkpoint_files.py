@@ -13,8 +13,8 @@ import os
 import shutil
 import zipfile
 import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
-from comlad.process.portability import sync_directory
+from comlad.files import replacing
 
 _FORMAT = 6
 _HEADER, _MODEL = "header", "model"
@@ -135,17 +135,6 @@ def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
     with replacing(path) as file:
         np.savez(file, **arrays)
         file.write(_digest(file))
-
-
-@contextmanager
-def replacing(path: Path) -> Iterator[BinaryIO]:
-    """Open a temporary file that atomically replaces `path` once it is flushed."""
-    with (draft := path.with_suffix(".draft")).open("w+b") as file:
-        yield file
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(path)
-    sync_directory(path.parent)
 
 
 def _digest(file: BinaryIO, omitted: int = 0) -> bytes:

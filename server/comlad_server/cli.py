@@ -18,6 +18,7 @@ from comlad.experiment import (
     read_experiment_file,
     run_warnings,
 )
+from comlad.files import writing
 from comlad.privacy import SIMULATED
 from comlad.process.allocator import (
     collect_less_often,
@@ -98,11 +99,8 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _set_memory(prepared: Prepared, spool: Path | None) -> None:
-    try:
+    with writing(spool, "--spool"):
         spool_to(spool)
-    except OSError as error:
-        message = f"cannot write to {spool} ({error})"
-        raise ConfigError(message, key="--spool", code="unwritable") from error
     keep_freed_memory()
     collect_less_often(prepared.experiment.devices.count)
     if prepared.method.width >= _LARGE:

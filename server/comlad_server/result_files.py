@@ -18,13 +18,14 @@ import tomli_w
 from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, write_experiment
+from comlad.files import replacing, writing
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.process.portability import lock
 from comlad.runs import RoundRecord
 from comlad.session import Session
 from comlad_server.audit_files import encode_record, last_link, remove_audits
-from comlad_server.checkpoint_files import remove_device_states, replacing, save_model
+from comlad_server.checkpoint_files import remove_device_states, save_model
 from comlad_server.checkpoints import (
     Checkpoint,
     ServerTotals,
@@ -74,7 +75,7 @@ class Results(AbstractContextManager["Results"]):
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.totals = ServerTotals(experiment.devices.count)
-        with _writing_to(directory), ExitStack() as on_error:
+        with writing(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
             path = directory / "rounds.jsonl"
             self._rounds = on_error.enter_context(path.open("ab+", buffering=0))
@@ -183,7 +184,7 @@ class Results(AbstractContextManager["Results"]):
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
-    with _writing_to(directory):
+    with writing(directory):
         directory.mkdir(parents=True, exist_ok=True)
         with replacing(path := directory / "experiment.toml") as file:
             file.write(_encode_experiment(experiment))
@@ -237,12 +238,3 @@ def _name_in_error(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise OSError(f"cannot write {path} ({error})") from error
-
-
-@contextmanager
-def _writing_to(directory: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        message = f"cannot write to {directory} ({error})"
-        raise ConfigError(message, key="--out", code="unwritable") from error

@@ -25,7 +25,7 @@ from comlad.config import (
     unreadable,
 )
 from comlad.errors import ConfigError
-from comlad_deploy.files import write_key_file
+from comlad.files import write_key_file
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
 from comlad_server import certificates

@@ -8,7 +8,7 @@ from typing import Any
 
 from comlad.config import SERVER
 from comlad.errors import ConfigError
-from comlad_deploy.files import writing
+from comlad.files import writing
 from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comlad.config import SERVER, WATCHER, Keys, PeerIdentity, parse_ids, read_file, require
 from comlad.errors import ConfigError, ErrorCode
-from comlad_deploy.files import write_key_file, writing
+from comlad.files import write_key_file, writing
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem

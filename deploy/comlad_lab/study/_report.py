@@ -11,7 +11,7 @@ import numpy as np
 from rich.console import Console
 
 from comlad.config import unknown
-from comlad_deploy.files import to_csv, write_file
+from comlad.files import to_csv, write_file
 from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.study import _plots as plots

@@ -25,6 +25,7 @@ from comlad.datasets import source_files
 from comlad.engine import Devices
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
+from comlad.files import write_file
 from comlad.problems import Pretrained
 from comlad.runs import (
     Bytes,
@@ -37,7 +38,6 @@ from comlad.runs import (
     reading,
     site_metrics,
 )
-from comlad_deploy.files import write_file
 from comlad_lab.text import devices_in_a_round
 
 # Increase this whenever the same experiment gives different results than before.

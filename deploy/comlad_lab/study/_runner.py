@@ -12,9 +12,9 @@ from pathlib import Path
 from comlad.config import invalid, is_reference, require
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import experiment_warnings
+from comlad.files import writing
 from comlad.process.threads import available_cores
 from comlad.runs import SITE_PREFIX
-from comlad_deploy.files import writing
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals

@@ -14,8 +14,8 @@ from rich.console import Console
 
 from comlad.config import require
 from comlad.errors import ComladError, ConfigError
+from comlad.files import write_file
 from comlad.runs import RoundRecord, RunReader, RunStatus, device_table, printable, reading
-from comlad_deploy.files import write_file
 from comlad_lab.replay import replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round

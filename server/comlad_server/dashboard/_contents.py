@@ -13,7 +13,7 @@ from typing import Any
 
 from comlad.config import read_fields
 from comlad.engine import Devices, byzantine_devices
-from comlad.errors import ConfigError
+from comlad.files import write_file
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
 _MEAN_ROUNDS = 10
@@ -31,12 +31,7 @@ def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
     path = (out or directory) / "page.html"
-    draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
-    try:
-        draft.write_text(render(views), "utf-8")
-        draft.replace(path)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path} ({error})", code="unwritable") from error
+    write_file(path, render(views))
     return path
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.optimize import brentq
 
-from comlad_deploy.files import to_csv, write_file
+from comlad.files import to_csv, write_file
 from comlad_lab.figures import COLORS, StyledFigure, drawing
 from comlad_lab.tables import Table
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import require, unknown
-from comlad_deploy.files import write_file
+from comlad.files import write_file
 from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
 from comlad_lab.study.shipped.lad_theory import fig2, fig3, write_theory
 from comlad_lab.tables import Table

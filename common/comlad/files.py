@@ -8,21 +8,40 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from comlad.errors import ConfigError
+from comlad.process.portability import sync_directory
 
 logger = logging.getLogger(__name__)
 
 
 @contextmanager
-def writing(path: Path, key: str = "--out") -> Iterator[None]:
+def writing(path: Path | None, key: str = "--out") -> Iterator[None]:
     """Turn an OSError into a ConfigError that blames the option `key`."""
     try:
         yield
     except OSError as error:
-        message = f"cannot write to {path} ({error.strerror}); choose a different {key}"
+        message = f"cannot write to {path} ({error}); choose a different {key}"
         raise ConfigError(message, key=key, code="unwritable") from error
+
+
+@contextmanager
+def open_synced(path: Path) -> Iterator[BinaryIO]:
+    """Open a new file, and flush it to disk at the end of the block."""
+    with path.open("w+b") as file:
+        yield file
+        file.flush()
+        os.fsync(file.fileno())
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[BinaryIO]:
+    """Open a temporary file that atomically replaces `path` once it is flushed."""
+    with open_synced(draft := path.with_suffix(".draft")) as file:
+        yield file
+    draft.replace(path)
+    sync_directory(path.parent)
 
 
 def write_file(path: Path, contents: str | bytes) -> None:
