@@ -141,6 +141,17 @@ def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
         raise ConfigError(message, key="metrics", code="wrong-type") from error
 
 
+def is_torch(value: object) -> bool:
+    return hasattr(value, "new_tensor")
+
+
+def to_numpy(value: Any) -> Array:
+    """Convert a tensor or an array. Half-precision tensors become float32."""
+    if is_torch(value) and value.is_floating_point() and value.element_size() < 4:
+        value = value.float()  # numpy has no bfloat16
+    return np.asarray(value.numpy(force=True) if is_torch(value) else value)
+
+
 def to_array(name: str, values: Any) -> NDArray[np.floating]:
     """Convert numbers, a tensor or a list of tensors to an array that may share their memory.
 
@@ -150,7 +161,7 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
     try:
         if _first_tensor(values) is not None:
             is_list = isinstance(values, list | tuple)
-            values = [*map(_to_numpy, values)] if is_list else _to_numpy(values)
+            values = [*map(to_numpy, values)] if is_list else to_numpy(values)
         array = np.asarray(values)
         return array if array.dtype == np.float32 else np.asarray(array, np.float64)
     except (TypeError, ValueError) as error:
@@ -168,18 +179,10 @@ def to_type_of(original: object, array: NDArray[Any]) -> Any:
 
 
 def _first_tensor(values: object) -> Any:
-    if (torch := sys.modules.get("torch")) is None:  # a caller with tensors has imported it
+    if "torch" not in sys.modules:  # a caller with tensors has imported it
         return None
     items = values if isinstance(values, list | tuple) else [values]
-    return next((item for item in items if isinstance(item, torch.Tensor)), None)
-
-
-def _to_numpy(value: Any) -> Any:
-    if _first_tensor([value]) is None:
-        return value
-    tensor = value.detach().cpu()
-    is_half = tensor.is_floating_point() and tensor.element_size() < 4  # numpy has no bfloat16
-    return (tensor.float() if is_half else tensor).numpy()
+    return next(filter(is_torch, items), None)
 
 
 def _array(name: str, tensor: Mapping[str, Any]) -> Array:

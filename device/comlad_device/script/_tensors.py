@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from comlad.errors import ConfigError
-from comlad.tensors import Array, Layout, Shapes, is_buffer, save_tensors, views
+from comlad.tensors import Array, Layout, Shapes, is_buffer, is_torch, save_tensors, to_numpy, views
 
 _RECREATE = "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
 _CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
@@ -38,7 +38,7 @@ def save_initial(model: Any, path: str | PathLike[str], *, keep_local: Iterable[
     """
     tensors = ModelTensors(model, keep_local)
     shared = {names[0]: tensors.values[names[0]] for names in tensors.shared}
-    arrays = {name: _to_numpy(tensor) for name, tensor in shared.items()}
+    arrays = {name: to_numpy(tensor) for name, tensor in shared.items()}
     save_tensors(Path(path), arrays, tensors.buffers & shared.keys(), tensors.frozen_checksum())
 
 
@@ -87,9 +87,9 @@ class ModelTensors:
             if name in self.local:
                 continue
             tensor = self.values[name]
-            is_float = tensor.is_floating_point() if _is_torch(tensor) else tensor.dtype.kind == "f"
+            is_float = tensor.is_floating_point() if is_torch(tensor) else tensor.dtype.kind == "f"
             values = view if is_float else np.asarray(np.rint(view))
-            if _is_torch(tensor):
+            if is_torch(tensor):
                 tensor.detach().copy_(sys.modules["torch"].from_numpy(values))
             elif tensor is self._model[name] and tensor.flags.writeable:
                 tensor[...] = values
@@ -100,13 +100,13 @@ class ModelTensors:
         """Write the tensors that are not local into their positions in a vector, and return it."""
         for name, view in views(shapes, vector):
             if name not in self.local:
-                view[...] = _to_numpy(self.values[name])
+                view[...] = to_numpy(self.values[name])
         return vector
 
     def frozen_checksum(self) -> int | None:
         """A checksum of the first values of the frozen tensors; None if there are none."""
         names = sorted(self.frozen - self.local)
-        starts = (_to_numpy(self.values[name].reshape(-1)[:_CHECKED_VALUES]) for name in names)
+        starts = (to_numpy(self.values[name].reshape(-1)[:_CHECKED_VALUES]) for name in names)
         data = b"".join(start.astype("<f4").tobytes() for start in starts)
         return zlib.crc32(data) if names else None
 
@@ -115,7 +115,7 @@ def _classify(model: Any) -> tuple[dict[str, Any], set[str], set[str]]:
     """The tensors of a model by name, the names of its buffers, and those of frozen parameters."""
     if isinstance(model, MutableMapping):
         values = {name: _checked(name, value) for name, value in model.items()}
-        samples = {name: _to_numpy(value.reshape(-1)[:0]) for name, value in values.items()}
+        samples = {name: to_numpy(value.reshape(-1)[:0]) for name, value in values.items()}
         return values, {name for name in values if is_buffer(name, samples[name])}, set()
     if not hasattr(model, "named_parameters"):
         found = type(model).__name__
@@ -124,7 +124,7 @@ def _classify(model: Any) -> tuple[dict[str, Any], set[str], set[str]]:
 
     def by_name(tensors: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         # torch.compile adds this prefix.
-        return {name.replace("_orig_mod.", ""): each for name, each in tensors if _is_torch(each)}
+        return {name.replace("_orig_mod.", ""): each for name, each in tensors if is_torch(each)}
 
     values = by_name(model.state_dict(keep_vars=True).items())
     parameters = by_name(model.named_parameters(remove_duplicate=False))
@@ -140,8 +140,8 @@ def _checked(name: object, value: Any) -> Any:
         fix = 'flatten it, for example to {"layer1.weight": array, "layer1.bias": array}'
         message = f"the model must map names to arrays, but {name!r} does not; {fix}"
         raise ConfigError(message, key="model", code="wrong-type")
-    array = value if _is_torch(value) else np.asarray(value)
-    if _to_numpy(array.reshape(-1)[:0]).dtype.kind not in "fiub":
+    array = value if is_torch(value) else np.asarray(value)
+    if to_numpy(array.reshape(-1)[:0]).dtype.kind not in "fiub":
         raise _wrong_type(name, array)
     return array
 
@@ -156,16 +156,6 @@ def _matching(names: list[str], patterns: Iterable[str]) -> set[str]:
             raise ConfigError(message, key="keep_local", code="unknown-name")
         matched |= found
     return matched
-
-
-def _is_torch(value: object) -> bool:
-    return hasattr(value, "new_tensor")
-
-
-def _to_numpy(tensor: Any) -> Array:
-    if _is_torch(tensor) and tensor.is_floating_point() and tensor.element_size() < 4:
-        tensor = tensor.float()  # numpy has no bfloat16
-    return np.asarray(tensor.numpy(force=True) if _is_torch(tensor) else tensor)
 
 
 def _wrong_type(name: str, tensor: Any) -> ConfigError:

@@ -31,6 +31,7 @@ from comlad.problems._pytorch.network import FlatModule, Forward, Replica, check
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import Batch, SampleObjective
 from comlad.process.threads import available_cores, fork_safe_pool, use_torch_threads
+from comlad.tensors import to_numpy
 
 T = TypeVar("T")
 
@@ -158,7 +159,8 @@ class TorchObjective(SampleObjective):
         """The module's `state_dict()`, including frozen parameters and buffers."""
         with self._evaluating(model) as replica:
             state = replica.module.state_dict()
-        return {name: _to_numpy(value) for name, value in state.items() if torch.is_tensor(value)}
+        tensors = {name: value for name, value in state.items() if torch.is_tensor(value)}
+        return {name: to_numpy(tensor.contiguous()) for name, tensor in tensors.items()}
 
     def export(self, model: Vector, directory: Path) -> bool:
         """Save the transformers or peft submodule that contains all trained parameters, if any."""
@@ -280,8 +282,3 @@ def even_slices(count: int, limit: int) -> list[slice]:
 def joined(batches: Sequence[Any]) -> Any:
     """Concatenate tensors, or nested tuples and dictionaries of tensors."""
     return batches[0] if len(batches) == 1 else tree_map(lambda *x: torch.cat(x), *batches)
-
-
-def _to_numpy(value: Any) -> Vector:
-    is_half = value.is_floating_point() and value.element_size() < 4  # numpy has no bfloat16
-    return np.asarray((value.float() if is_half else value).cpu().numpy(), order="C")
