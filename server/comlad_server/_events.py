@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from comlad.config import EXPIRY_WARNING_S
+from comlad.datasets import listed
 from comlad.runs import (
     RoundRecord,
     RunStatus,
@@ -30,7 +31,6 @@ logger = logging.getLogger("comlad_server")
 Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
-_MAX_IDS = 10
 # The events that are printed on stdout as text.
 _TEXTS = {
     "listening": "listening on {address}",
@@ -140,15 +140,8 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
     return observe
 
 
-def _format_ids(devices: Sequence[int | str]) -> str:
-    """Join ids or names, shortening a long list to "0, 1, ... and 5 more"."""
-    shown = ", ".join(map(str, devices[:_MAX_IDS]))
-    more = len(devices) - _MAX_IDS
-    return f"{shown} and {more} more" if more > 0 else shown
-
-
 def format_devices(devices: Sequence[int]) -> str:
-    return f"device{'s' * (len(devices) != 1)} {_format_ids(devices)}"
+    return f"device{'s' * (len(devices) != 1)} {listed(devices)}"
 
 
 def _format_event(template: str, event: Event) -> str:
@@ -271,7 +264,7 @@ class EventLog:
         text = "certificates expire on %s: %s; renew them with comlad keys --sign or --renew"
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
-            logger.warning(text, date, _format_ids(list(certificates)), extra=fields)
+            logger.warning(text, date, listed(list(certificates)), extra=fields)
 
 
 def log_table(status: RunStatus) -> None:

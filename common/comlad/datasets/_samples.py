@@ -17,7 +17,6 @@ Array = NDArray[Any]
 MISSING_VALUES = frozenset(
     {"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "?"}
 )
-_SHOWN = 10  # the maximum number of names in a message
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +97,10 @@ def reading_test_set() -> Iterator[None]:
         raise ConfigError(f"test: {error}", key=key, code=error.code) from error
 
 
-def listed(names: Sequence[str]) -> str:
-    """Join names for a message, abbreviating a long list."""
-    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
-    return ", ".join(names[:_SHOWN]) + more
+def listed(names: Sequence[object], most: int = 10) -> str:
+    """Join names or IDs for a message, shortening a long list to "a, b and 5 more"."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(map(str, names[:most])) + more
 
 
 def names_where(names: tuple[str, ...], applies: Array) -> str:

@@ -16,6 +16,7 @@ import grpc
 import grpc.aio
 
 from comlad.config import EXPIRY_WARNING_S, WATCHER, check_address
+from comlad.datasets import listed
 from comlad.errors import ComladError
 from comlad.runs import (
     RunState,
@@ -135,14 +136,14 @@ def status_line(status: RunStatus) -> str:
     parts = [f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}"]
     parts += [*_metrics(status), f"up {up}, down {down} ({layer})", _devices_text(status)]
     if late := [str(device.device) for device in status.devices if device.late]:
-        parts.append(f"late: {_first(late, 10)}")
+        parts.append(f"late: {listed(late)}")
     if stale := [each for each in status.devices if each.staleness]:
         stale.sort(key=lambda each: -(each.staleness or 0))
         texts = [f"device {e.device} by {e.staleness} (counted {e.counted:.0%})" for e in stale]
-        parts.append(f"stale: {_first(texts, 3)}")
+        parts.append(f"stale: {listed(texts, most=3)}")
     if unused := [e for e in status.devices if e.counted is not None and e.staleness is None]:
         texts = [f"device {each.device} (counted {each.counted:.0%})" for each in unused]
-        parts.append(f"no cached update: {_first(texts, 3)}")
+        parts.append(f"no cached update: {listed(texts, most=3)}")
     parts += _caught_texts(status)
     if faulty := [device for device in status.devices if device.reason and not device.caught]:
         worst = max(faulty, key=lambda device: device.rejected + device.stray)
@@ -240,8 +241,4 @@ def _expiring_text(status: RunStatus) -> str:
     soon = time.time() + EXPIRY_WARNING_S
     ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
     dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends]
-    return f"certificates expire: {_first(dates, 3)}" if dates else ""
-
-
-def _first(items: list[str], count: int) -> str:
-    return ", ".join(items[:count]) + f" and {len(items) - count} more" * (len(items) > count)
+    return f"certificates expire: {listed(dates, most=3)}" if dates else ""
