@@ -9,9 +9,9 @@ from numpy.typing import NDArray
 
 from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
+from comlad.runs import finite
 from comlad_lab.study._cells import Cell, with_error
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._run_result import with_nulls
 
 # For a claim with more comparisons, only the decisive ones are shown.
 _MAX_SHOWN = 3
@@ -91,7 +91,7 @@ class Claim:
             "reasons": self.reasons,
             "earlier": {str(rounds): held for rounds, held in self.earlier.items()},
             "comparisons": [
-                {"what": each.what, "values": with_nulls(each.values), "limit": each.limit}
+                {"what": each.what, "values": [*map(finite, each.values)], "limit": each.limit}
                 for each in self.comparisons
             ],
         }

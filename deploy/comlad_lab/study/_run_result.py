@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import file_digest, sha256
@@ -33,6 +33,7 @@ from comlad.runs import (
     RoundRecord,
     RunReader,
     Totals,
+    finite,
     metrics_from_json,
     model_sha256,
     reading,
@@ -313,12 +314,8 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
     kept = slice(None) if curves else slice(-1, None)
     table = {each.name: getattr(result, each.name) for each in fields(result)}
     table |= {name: table[name][kept] for name in ("rounds", "uplink", "seconds", "traffic")}
-    table["metrics"] = {name: with_nulls(values[kept]) for name, values in result.metrics.items()}
-    return table | {"bits": with_nulls(result.bits)}
-
-
-def with_nulls(values: Iterable[float]) -> list[float | None]:
-    return [value if math.isfinite(value) else None for value in values]
+    table["metrics"] = {name: [*map(finite, each[kept])] for name, each in result.metrics.items()}
+    return table | {"bits": [*map(finite, result.bits)]}
 
 
 def _number(value: float | None) -> float:
