@@ -46,6 +46,7 @@ from comlad.attacks._protocol import (
     ChecksDevices,
     PoisonsData,
     ReportsNoEffect,
+    Schedule,
     StatefulAttack,
     View,
 )
@@ -56,7 +57,6 @@ from comlad.attacks._reversed import (
     NormHiding,
     SignFlip,
 )
-from comlad.attacks._schedule import Schedule
 from comlad.config import Registry
 
 __all__ = [
