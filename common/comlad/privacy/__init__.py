@@ -1,7 +1,6 @@
 """Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant."""
 
-from comlad.privacy._accounting import epsilon_of, mu_of
-from comlad.privacy._mechanism import NoisyGradients, noisy_gradients, with_noise
+from comlad.privacy._mechanism import NoisyGradients, epsilon_of, mu_of, noisy_gradients, with_noise
 from comlad.privacy._settings import (
     NO_REPORTS,
     PRIVATE_ESTIMATORS,

@@ -14,8 +14,7 @@ import numpy as np
 from comlad.config import replaces_only, require
 from comlad.datasets import is_on_devices, open_columns
 from comlad.errors import ConfigError
-from comlad.privacy._accounting import MAX_EPSILON, MIN_DELTA, epsilon_of, mu_of
-from comlad.privacy._mechanism import SimulatedMechanism
+from comlad.privacy._mechanism import MAX_EPSILON, MIN_DELTA, SimulatedMechanism, epsilon_of, mu_of
 from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
 
 Mode = Literal["protected", "simulated"]
