@@ -18,9 +18,9 @@ from comlad.problems._protocol import (
     PredictingObjective,
     Problem,
     ScaledObjective,
+    rounding_bound,
 )
 from comlad.problems._regression import LogisticRegression, RidgeRegression, SoftmaxRegression
-from comlad.problems._rounding import rounding_bound
 from comlad.problems._scores import recalls, scores
 from comlad.problems._synthetic import LeastSquares, LinearRegression, Quadratic
 from comlad.problems._trigger import Trigger

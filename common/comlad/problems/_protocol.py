@@ -1,5 +1,6 @@
-"""The interface of problems and of their objective functions."""
+"""The interface of problems and objective functions, and the rounding error of their gradients."""
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
@@ -17,6 +18,10 @@ Indices = NDArray[np.intp]
 
 # The buffers of a model that has none.
 NO_BUFFERS: Vector = np.frombuffer(b"", np.float32)
+
+# Deliberately generous: a loose bound costs little accuracy, but a tight one accuses honest
+# devices. docs/concepts/reproducibility.md has measurements of both.
+_MARGIN = 64
 
 
 class Objective(Protocol):
@@ -179,3 +184,22 @@ class Problem(Protocol):
 
     def objective(self, data: Data) -> Objective:
         """Build the objective; raises ConfigError if the data, possibly a peer's, is malformed."""
+
+
+def rounding_bound(objective: Objective, batch_size: int | None = None) -> float:
+    """τ/S = 64 √L u: the largest difference between two honest hosts' gradients, relative to S.
+
+    u is the unit roundoff of the objective's dtype. L is the number of terms in the longest sum:
+    a gradient's samples (all, if `batch_size` is None) plus the widest layer's inputs. With high
+    probability, the error grows as √L (Higham and Mary, SIAM J. Scientific Computing, 2019).
+
+    The caller supplies S, the norm of the largest honest gradient so far. The current gradient's
+    norm would be too small: near the optimum the terms cancel, but their errors do not.
+
+    The bound does not hold where the gradient is discontinuous, as at the kink of a ReLU.
+    """
+    largest = objective.sizes.max() if isinstance(objective, FiniteSumObjective) else 1
+    samples = batch_size or largest
+    layers = objective.named_arrays(np.zeros(objective.dimension)).values()
+    inputs = max((math.prod(layer.shape[1:]) for layer in layers), default=objective.dimension)
+    return _MARGIN * math.sqrt(samples + inputs) * float(np.finfo(objective.dtype).eps) / 2
