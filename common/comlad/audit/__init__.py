@@ -14,8 +14,7 @@ The idea of audits is due to Gupta and Vaidya, arXiv 1912.09528. See docs/guides
 """
 
 from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
-from comlad.audit._cases import Case
-from comlad.audit._commitments import CommittedStates, SentReply
+from comlad.audit._commitments import Case, CommittedStates, SentReply
 from comlad.audit._comparison import arithmetic_risk, has_negligible_tolerance, rounds_alike
 from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._lookback import Lookback

@@ -15,8 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 from numpy.random import Generator
 
-from comlad.audit._cases import Case
-from comlad.audit._commitments import EMPTY_DIGEST, RawReplies, SentReply, state_digest
+from comlad.audit._commitments import EMPTY_DIGEST, Case, RawReplies, SentReply, state_digest
 from comlad.audit._comparison import Vector
 from comlad.audit._settings import Audit, Draw, needs_commitments
 from comlad.audit._verifier import Verdict, Verifier

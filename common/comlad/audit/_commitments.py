@@ -1,4 +1,4 @@
-"""The raw replies of an audited round, and the devices' commitments to their private states.
+"""The evidence for an audit: raw replies, and the devices' commitments to their private states.
 
 A device's private state is the part that the server has no copy of, such as momenta or errors. Each
 reply ends with the SHA-256 of that state before and after the round, and an audited device uploads
@@ -10,13 +10,24 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.audit._settings import COMMITMENT_BYTES
+from comlad.coding import Coding
 from comlad.compression import Buffer
-from comlad.engine import NO_STATE, Cohort, DeviceStates, Payloads, RoundPlan, array_digest
+from comlad.engine import (
+    NO_STATE,
+    Assignment,
+    Cohort,
+    DeviceStates,
+    LastAccepted,
+    Payloads,
+    RoundPlan,
+    array_digest,
+)
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
 from comlad.problems import Arrays
@@ -24,6 +35,8 @@ from comlad.problems import Arrays
 EMPTY_DIGEST = sha256().digest()
 # The states before and after two replies. The audit of a round ends before the next round closes.
 _KEPT_STATES = 4
+
+_STATES = ("known", "before", "after")
 
 
 class SentReply(NamedTuple):
@@ -142,3 +155,62 @@ def state_digest(state: StateVectors) -> bytes:
     """The SHA-256 over the SHA-256 of each name and of its vector, in order of name."""
     parts = (sha256(name.encode()).digest() + array_digest(state[name]) for name in sorted(state))
     return sha256(b"".join(parts)).digest()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Case:
+    """A reply to audit. Evidence and snapshots store it as JSON values and arrays."""
+
+    device: int
+    assignment: Assignment
+    sent: SentReply
+    known: StateVectors  # the server's copy of a part of the device's state before the round
+    before: StateVectors | None = None  # the private state before the round, once it is uploaded
+    after: StateVectors | None = None  # the private state after it, if that was needed
+
+    def has_committed_states(self) -> bool:
+        """Return True if the uploaded states match the digests in the reply."""
+        pairs = (self.before, self.sent.before), (self.after, self.sent.after)
+        return all(state is None or state_digest(state) == digest for state, digest in pairs)
+
+    def split(self, coding: Coding) -> tuple[dict[str, Any], dict[str, NDArray[Any]]]:
+        plan = self.assignment
+        arrays = {"model": plan.model, **self.sent.to_arrays("sent")}
+        states = {name: state for name in _STATES if (state := getattr(self, name)) is not None}
+        for name, state in states.items():
+            # Stored by index: the device chose the names, which may be invalid in a zip file.
+            arrays |= {f"{name}/{i}": vector for i, vector in enumerate(state.values())}
+        values = {
+            "model_round": plan.round,
+            "plan_id": plan.plan_id,
+            "task": int(plan.tasks[0]),
+            "subsets": plan.task_subsets(coding)[0].tolist(),
+            "mask_key": plan.mask_key(0).hex(),
+            "full_round": plan.full_round,
+            "last_accepted": plan.last_accepted,
+            "steps": plan.steps and len(plan.steps[0]),
+            "states": {name: list(state) for name, state in states.items()},
+        }
+        return values, arrays
+
+    @classmethod
+    def join(cls, device: int, values: Mapping[str, Any], arrays: Arrays) -> "Case":
+        """The inverse of `split`."""
+        accepted = values["last_accepted"]
+        assignment = Assignment(
+            round=values["model_round"],
+            plan_id=values["plan_id"],
+            model=arrays["model"],
+            permutation=None,
+            tasks=np.array([values["task"]]),
+            subsets=np.array([values["subsets"]]),
+            common_mask_key=bytes.fromhex(values["mask_key"]),
+            full_round=values["full_round"],
+            last_accepted=accepted and (LastAccepted(*accepted[0]),),
+            steps=[range(values["steps"])] if values.get("steps") else None,
+        )
+        states = {
+            name: {key: arrays[f"{name}/{i}"] for i, key in enumerate(keys)}
+            for name, keys in values["states"].items()
+        }
+        return cls(device, assignment, SentReply.from_arrays(arrays, "sent"), **states)

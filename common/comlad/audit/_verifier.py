@@ -18,8 +18,7 @@ from typing import NamedTuple, cast
 import numpy as np
 from numpy.random import Generator
 
-from comlad.audit._cases import Case
-from comlad.audit._commitments import SentReply, private_state, state_digest
+from comlad.audit._commitments import Case, SentReply, private_state, state_digest
 from comlad.audit._comparison import Vector, could_give, dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
