@@ -12,10 +12,10 @@ which every device is free again when a round closes. Otherwise a device without
 contributes its cached update, and f is never lowered to suit the aggregator.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,6 @@ from numpy.typing import NDArray
 from comlad.aggregation import Weighting
 from comlad.engine._cohort import Cohort
 from comlad.engine._devices import Devices, draw_participants
-from comlad.engine._grace import GracePeriod
 from comlad.engine._plan import EMPTY_CACHE, UpdateCache
 from comlad.errors import ErrorCode
 from comlad.method import RoundAggregator
@@ -316,3 +315,45 @@ class _Counts(NamedTuple):
     def of(cls, cohort: Cohort) -> "_Counts":
         sets = cohort.accepted, cohort.rejected, cohort.excluded, cohort.faulty, cohort.counted
         return cls(*map(len, (*sets, cohort.silent - cohort.distrusted)))
+
+
+class GracePeriod:
+    """The wait for stragglers: a multiple of the upper median of the devices' last reply times.
+
+    A device that has never replied counts as infinitely slow. Attackers are a minority, so they can
+    move the median only between the reply times of honest devices. `seconds` is infinite while the
+    median is unknown, and without a factor. The caller supplies all times.
+    """
+
+    def __init__(self, factor: float | None) -> None:
+        self._factor, self.seconds = factor, inf
+        self._sent: dict[int, tuple[int, float]] = {}  # each device's last round, and its time
+        self._reply_seconds: dict[int, float] = {}
+
+    def sent(self, devices: Iterable[int], round: int, now: float) -> None:
+        """Start timing the replies of these devices."""
+        if self._factor is not None:
+            self._sent.update(dict.fromkeys(devices, (round, now)))
+
+    def replied(self, devices: Iterable[int], now: float) -> dict[int, int]:
+        """Time replies, even those that are too stale to count, and return the round of each."""
+        if self._factor is None:
+            return {}
+        sent = {device: self._sent[device] for device in devices if device in self._sent}
+        self._reply_seconds.update({device: now - time for device, (_, time) in sent.items()})
+        if self.seconds == inf:
+            self.update()
+        return {device: round for device, (round, _) in sent.items()}
+
+    def state(self) -> list[Any]:
+        """A copy of the measurements as JSON values."""
+        return [[*self._sent.items()], [*self._reply_seconds.items()]]
+
+    def restore(self, state: list[Any]) -> None:
+        self._sent, self._reply_seconds = map(dict, state)
+
+    def update(self) -> None:
+        """Recompute `seconds`. It stays fixed during a round, once it is known."""
+        middle, self.seconds = len(self._sent) // 2, inf
+        if self._factor is not None and len(self._reply_seconds) > middle:
+            self.seconds = self._factor * sorted(self._reply_seconds.values())[middle]
