@@ -30,7 +30,7 @@ from comlad.experiment import (
 )
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
-from comlad_device._final_model import FinalModel
+from comlad_device._downloads import FinalModel
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 

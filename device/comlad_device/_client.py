@@ -49,8 +49,7 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
-from comlad_device._datasets import Datasets
-from comlad_device._final_model import FinalModel
+from comlad_device._downloads import Datasets, FinalModel
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget

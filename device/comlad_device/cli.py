@@ -73,7 +73,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _client_with_privacy(options: Namespace) -> "Client":
-    from comlad_device._final_model import FinalModel
+    from comlad_device._downloads import FinalModel
 
     client = honest_client(options)
     client.final = FinalModel(options.save) if options.save or options.report else None
@@ -144,7 +144,7 @@ def device_parser(program: str, description: str) -> ArgumentParser:
 def honest_client(options: Namespace) -> "Client":
     """Check the options of `device_parser`, and create a client for honest devices."""
     from comlad_device._client import Client
-    from comlad_device._datasets import Datasets
+    from comlad_device._downloads import Datasets
     from comlad_device.connection import Connector
 
     if options.server is None:

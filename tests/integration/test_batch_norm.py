@@ -15,7 +15,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad_device._client import Client
-from comlad_device._final_model import FinalModel
+from comlad_device._downloads import FinalModel
 
 pytestmark = pytest.mark.torch
 

@@ -10,7 +10,7 @@ from loopback import loopback_server
 from stranger import Stranger
 
 from comlad_device._client import Client
-from comlad_device._datasets import Datasets
+from comlad_device._downloads import Datasets
 from comlad_server import _downloads
 
 pytestmark = pytest.mark.integration

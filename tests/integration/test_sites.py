@@ -16,9 +16,9 @@ from loopback import loopback_server, run_on_loopback
 import comlad
 from comlad.experiment import HeldOutEvaluator, Prepared, prepare, read_experiment
 from comlad.prediction import load_model
-from comlad_device import _datasets, _rpc
+from comlad_device import _downloads, _rpc
 from comlad_device._client import Client
-from comlad_device._final_model import FinalModel
+from comlad_device._downloads import FinalModel
 from comlad_lab.cli import main
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
 
@@ -218,7 +218,7 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
                 raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, empty, empty, "broken")
             yield chunk
 
-    monkeypatch.setattr(_datasets, "fetch_dataset", breaking)
+    monkeypatch.setattr(_downloads, "fetch_dataset", breaking)
 
     with loopback_server(reporting(data, rounds=2), tmp_path) as server, server.devices([1]):
         server.connect([0, 2, 3, 4])

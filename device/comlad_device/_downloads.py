@@ -1,10 +1,11 @@
-"""Download the dataset, continue after an interruption, and cache it on disk.
+"""A device's downloads: the dataset, which is cached on disk, and the final model of a run.
 
 A cache file is named after the dataset's SHA-256 and size, and contains its first bytes or all of
 them. Processes that download the same dataset write the same bytes to the same positions, so they
 need no lock. No file is trusted: the digest is verified on every load.
 """
 
+import asyncio
 import logging
 import os
 import re
@@ -13,11 +14,15 @@ from pathlib import Path
 from typing import Literal
 
 import grpc.aio
+from threadpoolctl import threadpool_limits
 
-from comlad.errors import MessageError
+from comlad.errors import ConfigError, MessageError
+from comlad.method import LocalUpdate
+from comlad.model_files import EXPORTED, write_model_directory
 from comlad.problems import Arrays
-from comlad.wire import DatasetDigest, decode_dataset
-from comlad_device._rpc import fetch_dataset
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import DatasetDigest, Welcome, decode_dataset, decode_final_model, encode_report
+from comlad_device._rpc import TrainStream, fetch_dataset
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +30,8 @@ logger = logging.getLogger(__name__)
 _MAX_CACHE_BYTES, _MIN_FILE_BYTES = 2**32, 2**20
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-([0-9]+)")
+
+_SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "experiment.toml"
 
 
 class Datasets:
@@ -136,3 +143,57 @@ def _evict(directory: Path, keep: Path) -> None:
     for *_, size, path in sorted(files, reverse=True):
         if (total := total + size) > _MAX_CACHE_BYTES:
             path.unlink(missing_ok=True)
+
+
+class FinalModel:
+    """A device process's request for the final model; `directory` is the value of --save.
+
+    Raises ConfigError if the directory is not writable, or already contains a model.
+    """
+
+    def __init__(self, directory: Path | None = None) -> None:
+        self.directory = directory
+        self._report = b""
+        self.rounds: int | None = None  # of the run; None until the model has been received
+        self._download = Datasets(what="final model")  # survives a reconnection
+        if directory is None:
+            return
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            if not os.access(directory, os.W_OK):
+                raise PermissionError("permission denied")
+        except OSError as error:
+            message = f"cannot write to the --save directory {directory} ({error})"
+            raise ConfigError(message, key="--save", code="unwritable") from error
+        if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
+            message = f"{directory} already contains {', '.join(found)}; choose a different --save"
+            raise ConfigError(message, key="--save", code="exists")
+
+    async def receive(
+        self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
+    ) -> None:
+        """Download, save and evaluate the model once, and send the Report that confirms it."""
+        if self.rounds != offer.rounds:
+            digest = DatasetDigest(offer.size, offer.sha256)
+            arrays = await self._download.get(stream.channel, stream.token, digest)
+            self._report = await asyncio.to_thread(self._use, offer.rounds, arrays, welcome, local)
+            self.rounds = offer.rounds
+        await stream.write([self._report])
+
+    def check_saved(self) -> None:
+        """Raise ConfigError if the run has ended before the model could be saved."""
+        if self.directory is not None and self.rounds is None:
+            reason = "the run has ended, and the server no longer sends its final model"
+            raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
+
+    def _use(self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate) -> bytes:
+        threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
+        model, buffers, description = decode_final_model(arrays, local.objective)
+        if (directory := self.directory) is not None:
+            write_model_directory(
+                directory, welcome.problem, local.objective, model, buffers, description=description
+            )
+            logger.info("saved the final model in %s", directory)
+        evaluator, ids = local.evaluator, welcome.devices
+        metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []
+        return encode_report(rounds, metrics)

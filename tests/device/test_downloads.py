@@ -12,8 +12,8 @@ import pytest
 
 from comlad.errors import MessageError
 from comlad.wire import DatasetDigest, encode_dataset
-from comlad_device import _datasets
-from comlad_device._datasets import Datasets
+from comlad_device import _downloads
+from comlad_device._downloads import Datasets
 
 CHUNK = 1000
 
@@ -50,7 +50,7 @@ class Server:
 
 @pytest.fixture(autouse=True)
 def fetch_from_fake_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_datasets, "fetch_dataset", Server.fetch)
+    monkeypatch.setattr(_downloads, "fetch_dataset", Server.fetch)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -121,7 +121,7 @@ def test_concurrent_downloads_share_a_file(tmp_path: Path) -> None:
 def test_evicts_only_the_least_recently_used_dataset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_datasets, "_MAX_CACHE_BYTES", 2 * _datasets._MIN_FILE_BYTES)
+    monkeypatch.setattr(_downloads, "_MAX_CACHE_BYTES", 2 * _downloads._MIN_FILE_BYTES)
     (tmp_path / "notes").touch()
     servers = [Server(first) for first in range(3)]
     for age, server in enumerate(servers[:2]):
@@ -147,7 +147,7 @@ def test_warns_once_and_continues_if_the_cache_fails(
         monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
         monkeypatch.setattr(os.path, "expanduser", lambda path: path)
     elif fault == "too large":
-        monkeypatch.setattr(_datasets, "_MAX_CACHE_BYTES", 2500)
+        monkeypatch.setattr(_downloads, "_MAX_CACHE_BYTES", 2500)
     else:
         resource.setrlimit(resource.RLIMIT_FSIZE, (2500, limits[1]))
 
