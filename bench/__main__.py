@@ -3,8 +3,7 @@
 import argparse
 from pathlib import Path
 
-from bench.harness import in_new_process
-from bench.page import measured_table, with_table
+from bench.harness import in_new_process, measured_table, with_table
 from comlad.errors import ConfigError
 
 # The heading of each topic's section, and the function that yields its table.

@@ -8,8 +8,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from bench.byzfl import load_byzfl
-from bench.harness import median_seconds
-from bench.page import Rows
+from bench.harness import Rows, median_seconds
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 from comlad.config import with_assignments
 

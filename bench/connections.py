@@ -12,8 +12,7 @@ from typing import Any
 
 import psutil
 
-from bench.harness import peak_memory, serving
-from bench.page import Rows
+from bench.harness import Rows, peak_memory, serving
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import PROTOCOL
 

@@ -12,8 +12,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 import comlad
-from bench.harness import median_seconds, run, running, serving
-from bench.page import Rows
+from bench.harness import Rows, median_seconds, run, running, serving
 from comlad.datasets import Data
 from comlad.problems import Torch
 from comlad.process.allocator import keep_freed_memory

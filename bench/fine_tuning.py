@@ -15,8 +15,7 @@ from torch import distributed
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from transformers import AutoModelForCausalLM
 
-from bench.harness import WatchedServer, run
-from bench.page import Rows
+from bench.harness import Rows, WatchedServer, run
 
 _MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
 _RATE, _MOMENTUM = 1e-4, 0.9

@@ -20,7 +20,7 @@ from threadpoolctl import threadpool_limits
 
 import comlad
 from bench.flower_app.task import build_model
-from bench.page import Rows, describe_machine, markdown
+from bench.harness import Rows, describe_machine, markdown
 from comlad.datasets import read_samples
 
 APP, SITES = Path(__file__).with_name("flower_app"), 3

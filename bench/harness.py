@@ -1,26 +1,35 @@
-"""Run the benchmarks' processes, and measure their time and memory."""
+"""Run and measure the benchmarks' processes, and format the tables of docs/results/speed.md."""
 
 import asyncio
 import json
+import os
+import platform
 import re
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import date
 from multiprocessing import get_context
 from pathlib import Path
+from pkgutil import resolve_name
 from statistics import median
 from subprocess import DEVNULL, PIPE, Popen
 from tempfile import TemporaryDirectory
 from timeit import timeit
 from typing import Any
 
+import numpy as np
 import psutil
 
 from comlad.experiment import prepare, read_experiment
 from comlad_deploy.processes import run_processes, server_command
+from comlad_lab.tables import Table
 from comlad_server.result_files import write_experiment_file
+
+Rows = Iterator[Sequence[str | float]]  # the first row has the column headings
 
 
 class WatchedServer:
@@ -110,3 +119,45 @@ def median_seconds(
     """The median time of each function. Calls are interleaved, so noise affects all equally."""
     times = [[timeit(each, timer=clock, number=1) for each in functions] for _ in range(repeat)]
     return [median(column) for column in zip(*times, strict=True)]
+
+
+def measured_table(function: str) -> str:
+    """Run the benchmark MODULE:FUNCTION, and return its table with the date and the machine."""
+    return f"{markdown(resolve_name(function)())}\n\n{describe_machine()}"
+
+
+def markdown(rows: Rows) -> str:
+    columns, *cells = ([*map(_format, row)] for row in rows)
+    return Table(columns, cells).to_markdown()
+
+
+def with_table(page: str, title: str, table: str) -> str:
+    """Replace a section of a page from its table on, or append a new section."""
+    if old := re.search(rf"(?ms)^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^## |\Z)", page):
+        return page[: old.start(1)] + table + page[old.end(1) :]
+    return f"{page}\n## {title}\n\n{table}\n"
+
+
+def describe_machine() -> str:
+    info = Path("/proc/cpuinfo")
+    names = re.findall(r"model name\s*: (.*)", info.read_text() if info.exists() else "")
+    commit = _git("rev-parse", "--short", "HEAD") or "unknown"
+    if _git("diff", "--name-only", "HEAD", "--", ":/*.py"):
+        commit += "-dirty"
+    return (
+        f"Measured on {date.today()} with {os.cpu_count()} cores of "
+        f"{names[0] if names else platform.machine()}, Python {platform.python_version()} and "
+        f"numpy {np.__version__}, at commit {commit}."
+    )
+
+
+def _format(cell: str | float) -> str:
+    """Format a float with about three significant digits."""
+    if isinstance(cell, float):
+        return f"{cell:,.{sum(abs(cell) < limit for limit in (100, 10, 0.1))}f}"
+    return cell if isinstance(cell, str) else f"{cell:,}"
+
+
+def _git(*words: str) -> str:
+    command = ["git", "-C", str(Path(__file__).parent), *words]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()

@@ -4,8 +4,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.harness import WatchedServer, running, serving
-from bench.page import Rows
+from bench.harness import Rows, WatchedServer, running, serving
 from comlad.experiment import prepare, read_experiment
 from comlad.wire import transport_bound
 

@@ -13,8 +13,7 @@ from threadpoolctl import threadpool_limits
 from torch.utils.data import DataLoader, TensorDataset
 
 from bench.byzfl import Training, load_byzfl
-from bench.harness import WatchedServer, median_seconds, run
-from bench.page import Rows
+from bench.harness import Rows, WatchedServer, median_seconds, run
 from comlad.experiment import prepare, read_experiment
 from comlad.problems._pytorch.modules import cnn
 from comlad.process.allocator import keep_freed_memory

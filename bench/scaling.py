@@ -8,8 +8,7 @@ from typing import Any
 import psutil
 
 from bench.bare_loop import bare_round
-from bench.harness import WatchedServer, in_new_process, run
-from bench.page import Rows
+from bench.harness import Rows, WatchedServer, in_new_process, run
 
 _Tables = dict[str, Any]
 

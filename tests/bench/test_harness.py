@@ -2,7 +2,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.page import describe_machine, markdown, with_table
+from bench.harness import describe_machine, markdown, with_table
 
 PAGE = (Path(__file__).parents[2] / "docs/results/speed.md").read_text("utf-8")
 
