@@ -23,6 +23,7 @@ from typing import Any, Protocol, get_args
 import numpy as np
 from reply_samples import reply_to, round_to, welcome_to
 from samples import first_plan, payloads_for, permutation_of, rejections_of, replies_to, small
+from simulated_rounds import simulate
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression._float_types import ValueType
@@ -31,7 +32,6 @@ from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.method import Downlink
 from comlad.runs import ByteCount, Direction, Layer
-from comlad.session import simulate
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, Inbox, ModelCopy, ReadyClaims, RoundDecoder, encode_ready
 

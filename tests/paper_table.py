@@ -11,10 +11,10 @@ import sys
 from typing import Any
 
 import numpy as np
+from simulated_rounds import simulate
 from threadpoolctl import threadpool_limits
 
 from comlad.experiment import prepare, read_experiment
-from comlad.session import simulate
 
 ROUNDS = 3000
 MEAN: dict[str, Any] = {"kind": "mean"}

@@ -5,10 +5,10 @@ from itertools import product
 
 import numpy as np
 import pytest
+from simulated_rounds import simulate
 
 from comlad.attacks import ATTACKS
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.session import simulate
 from comlad_lab.study import read_study, study_file
 
 ROBUSTNESS = read_study(study_file("robustness"), ["rounds=2", "coding.load=3"])

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 from document_text import code_blocks, read_page
+from simulated_rounds import simulate
 
 from comlad.experiment import prepare, read_experiment, write_experiment
-from comlad.session import simulate
 from comlad_lab.study import Changes
 
 COMPRESSION = read_page("docs/concepts/compression.md")

@@ -7,10 +7,10 @@ import pytest
 from bench.harness import run
 from cluster import PATIENCE_S
 from parity import compare_engines
+from simulated_rounds import simulate
 
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import model_sha256
-from comlad.session import simulate
 
 pytestmark = pytest.mark.integration
 

@@ -15,13 +15,13 @@ from cluster import wait_until
 from feature_pairs import BASE, FEATURES
 from loopback import LoopbackServer, loopback_server, run_on_loopback
 from privacy_trials import private_tables, write_records
+from simulated_rounds import simulate
 from stranger import Stranger, request
 
 from comlad.config import with_assignments
 from comlad.engine import device_messages
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.runs import RoundRecord, RunReader, model_sha256
-from comlad.session import simulate
 from comlad_device import _client, _pending_reply
 from comlad_device._client import Client
 from comlad_device._ledger import Ledger

@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 import tomli_w
 from own_tables import experiment_on, patients, run_on
+from simulated_rounds import simulate
 from sklearn.datasets import load_wine
 from sklearn.linear_model import LinearRegression
 
@@ -17,7 +18,6 @@ from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment, run_warnings, with_device_data
 from comlad.problems import RidgeRegression
 from comlad.runs import RunReader
-from comlad.session import simulate
 from comlad.wire import decode_welcome, encode_dataset, encode_welcome, parse_response
 from comlad_lab.cli import main
 

@@ -12,10 +12,11 @@ import pytest
 from reply_samples import reply_to
 from run_events import Event
 from samples import payloads_for, small
+from simulated_rounds import simulate
 
 from comlad.experiment import Prepared
 from comlad.runs import RoundRecord
-from comlad.session import Simulation, simulate
+from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import EventLog
 from comlad_server._peers import Peers

@@ -4,7 +4,7 @@ from comlad.session._arrivals import ArrivalSource, Network, Replay
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best
 from comlad.session._session import Job, Session
-from comlad.session._simulation import Simulation, simulate
+from comlad.session._simulation import Simulation
 from comlad.session._snapshot import Snapshot
 
 __all__ = [
@@ -18,5 +18,4 @@ __all__ = [
     "Session",
     "Simulation",
     "Snapshot",
-    "simulate",
 ]

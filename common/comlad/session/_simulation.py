@@ -3,12 +3,12 @@
 The model is bit-identical to that of a networked run, and the same message bytes are counted.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
 from comlad.audit import Auditor, CommittedStates
-from comlad.engine import Outcome, ServerState, process_groups
+from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, Network, Process, Replay
@@ -193,13 +193,3 @@ def _known_model(job: Job, session: Session) -> int | None:
         return sent.id if job.shares_initial_model else None
     has_all = session.roster.devices.per_round is None
     return sent.updates[-1].base if sent.updates and has_all else None
-
-
-def simulate(
-    job: Job, observe: Observer = lambda *_: None
-) -> Iterator[tuple[ServerState, Outcome]]:
-    """Yield the server's state and the outcome after each round, without recording anything."""
-    simulation = Simulation(job, observe=observe)
-    while not simulation.session.is_over:
-        closed = simulation.run_round()
-        yield closed.state, closed.outcome

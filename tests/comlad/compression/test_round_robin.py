@@ -6,11 +6,11 @@ from math import ceil
 import numpy as np
 import pytest
 from samples import small
+from simulated_rounds import simulate
 
 from comlad.compression import RoundRobin
 from comlad.engine import device_group
 from comlad.rng import keyed_numbers
-from comlad.session import simulate
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])

@@ -18,6 +18,7 @@ from samples import (
     small,
     sparse_payload,
 )
+from simulated_rounds import simulate
 
 from comlad.attacks import ATTACKS, Attack, View
 from comlad.coding import Cyclic
@@ -36,7 +37,6 @@ from comlad.engine import (
 from comlad.errors import AttackError, ConfigError
 from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad.session import simulate
 
 IPM = ATTACKS.read({"kind": "ipm"})
 

@@ -18,6 +18,7 @@ from samples import (
     small,
     uncompressed,
 )
+from simulated_rounds import simulate
 
 from comlad.aggregation import AGGREGATORS, Aggregation, Context, Mean
 from comlad.compression import Payload
@@ -27,7 +28,7 @@ from comlad.engine import (
 )
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared
-from comlad.session import Simulation, simulate
+from comlad.session import Simulation
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
 NEED_NORMS = "geometric-median", "caf", "faba", "maximum-correntropy", "smea"

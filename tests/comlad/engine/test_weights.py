@@ -16,6 +16,7 @@ from samples import (
     sparse_payload,
     with_dense_aggregator,
 )
+from simulated_rounds import simulate
 
 from comlad.engine import Outcome, ServerState, plan_round
 from comlad.errors import ErrorCode
@@ -26,7 +27,7 @@ from comlad.experiment import (
     read_experiment,
     with_kept_tolerance,
 )
-from comlad.session import Session, simulate
+from comlad.session import Session
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)

@@ -9,13 +9,13 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from recursions import RECURSIONS, Device
 from samples import name_of
+from simulated_rounds import simulate
 
 from comlad.compression import Draws
 from comlad.estimators import ESTIMATORS, LocalGradient, WorkerMomentum
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, Stream, device_generator, device_key, run_generator
-from comlad.session import simulate
 
 ROUNDS, DEVICES, DIMENSION, KEEP, RATE, SEED = 80, 4, 30, 6, 0.05, 3
 

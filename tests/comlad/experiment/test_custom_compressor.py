@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from samples import dense_payload, small
+from simulated_rounds import simulate
 
 from comlad.compression import COMPRESSORS, Draws, Identity, Payload
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare
-from comlad.session import simulate
 
 
 @dataclass(frozen=True)

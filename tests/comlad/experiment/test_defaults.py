@@ -9,6 +9,7 @@ import pytest
 import tomli_w
 from expected_errors import raises
 from samples import first_plan, name_of, payloads_for
+from simulated_rounds import simulate
 
 from comlad.aggregation import aggregate
 from comlad.coding import Cyclic
@@ -21,7 +22,6 @@ from comlad.experiment import (
     read_experiment_file,
     secrets_of,
 )
-from comlad.session import simulate
 from comlad_lab.study import read_study
 
 KRUM: dict[str, Any] = {

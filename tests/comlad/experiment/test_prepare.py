@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from attack_samples import BACKDOORS
 from samples import small, with_estimator
+from simulated_rounds import simulate
 
 from comlad.config._plugin_files import loaded_class
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
-from comlad.session import simulate
 from comlad_lab.listing import REGISTRIES
 
 HEAD = """

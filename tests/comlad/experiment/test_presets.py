@@ -9,6 +9,7 @@ import tomli_w
 from expected_errors import raises
 from feature_pairs import RECORDING, arithmetic
 from samples import draws, exchanging, fresh_rng, small
+from simulated_rounds import simulate
 
 import comlad
 from comlad.config import with_assignments
@@ -22,7 +23,7 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad.runs import model_sha256
-from comlad.session import Simulation, simulate
+from comlad.session import Simulation
 from comlad_lab.cli import main
 from comlad_lab.study import Changes
 

@@ -7,12 +7,13 @@ import numpy as np
 import pytest
 from expected_errors import raises
 from samples import first_plan, fresh_rng, initial_state, replies_to, small, with_dense_aggregator
+from simulated_rounds import simulate
 
 from comlad.aggregation import Aggregation, Context, Rows
 from comlad.engine import close_round, plan_round
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.session import Simulation, simulate
+from comlad.session import Simulation
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 

@@ -15,12 +15,12 @@ from samples import (
     payloads_for,
     uncompressed,
 )
+from simulated_rounds import simulate
 
 from comlad.aggregation import Context
 from comlad.compression import Payload
 from comlad.engine import Assignment, Outcome, ServerState, byzantine_devices
 from comlad.experiment import Prepared
-from comlad.session import simulate
 
 
 def all_payloads(prepared: Prepared) -> dict[int, Payload]:

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 from samples import dense, first_plan, initial_state, payloads_for, small
+from simulated_rounds import simulate
 
 from comlad.datasets import Data, select_subsets
 from comlad.experiment import Prepared
 from comlad.method import Local
 from comlad.method._local_steps import LocalTraining
-from comlad.session import simulate
 
 UNEVEN: dict[str, Any] = {
     "devices": {"count": 5},

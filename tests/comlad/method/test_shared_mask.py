@@ -15,8 +15,7 @@ from samples import (
     small,
     with_dense_aggregator,
 )
-
-from comlad.session import simulate
+from simulated_rounds import simulate
 
 COMMON: dict[str, Any] = {
     "kind": "random-sparsification",

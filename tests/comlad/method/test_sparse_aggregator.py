@@ -18,13 +18,13 @@ from samples import (
     sparse_payload,
     with_dense_aggregator,
 )
+from simulated_rounds import simulate
 
 from comlad.aggregation import Aggregation, Context, SparseAggregator
 from comlad.compression import Payload
 from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad.experiment import Prepared
 from comlad.method import _sparse
-from comlad.session import simulate
 
 Vector = NDArray[np.float64]
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from simulated_rounds import simulate
 
 from comlad.config import read_toml
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import model_sha256
-from comlad.session import simulate
 
 RECORDED = read_toml(Path(__file__).parents[2] / "recorded" / "models.toml")
 ARITHMETIC = RECORDED.pop("arithmetic")
