@@ -31,7 +31,7 @@ from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_rou
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, Inbox, ModelCopy, ReadyClaims, RoundDecoder, encode_ready
 
@@ -134,7 +134,7 @@ class Server:
         rejections = [
             rejected for data in messages for rejected in rejections_of(inbox, stream, data)
         ]
-        assert self._counted.total(Direction.UP, Layer.MESSAGE) == self._received
+        assert self._counted.totals()["up"]["message"] == self._received
         if not self._received % 8:  # slow
             assert min(self._counted.by_device()["up"]["message"]) >= 0
         assert set(inbox.replies.cohort.accepted) - before <= set(stream)

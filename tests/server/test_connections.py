@@ -12,7 +12,7 @@ from samples import small, sparse_payload
 
 from comlad.engine import Devices, Roster
 from comlad.errors import MessageError, Status
-from comlad.runs import Direction, Layer
+from comlad.runs import Direction
 from comlad.session import OpenRound, Session
 from comlad_server._connections import Connections
 from comlad_server._stream import Stream
@@ -107,7 +107,7 @@ def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
 
 def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     connections, opened, (stream,) = connect((1, 3))
-    before = opened.byte_count.total(Direction.DOWN, Layer.MESSAGE)
+    before = opened.byte_count.totals()["down"]["message"]
 
     connections.traffic.charge(stream, 3, Direction.UP, 11)
     connections.traffic.charge(stream, 3, Direction.DOWN, 100, 40)
@@ -116,7 +116,7 @@ def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     counted = opened.byte_count.by_device()
     assert counted["down"] == {"payload": [0, 0, 0, 48, 0], "message": [0, 0, 0, 120, 0]}
     assert counted["up"] == {"payload": [0] * 5, "message": [0, 0, 0, 11, 0]}
-    assert opened.byte_count.total(Direction.DOWN, Layer.MESSAGE) == before + 120
+    assert opened.byte_count.totals()["down"]["message"] == before + 120
 
 
 @pytest.mark.parametrize("is_late", [True, False])

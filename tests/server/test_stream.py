@@ -7,7 +7,7 @@ from reply_samples import messages_to
 
 from comlad.engine import RoundPlan
 from comlad.method import Downlink, SentModel
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, encode_checkpoints
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
@@ -86,7 +86,7 @@ def test_drops_a_half_sent_round_for_a_newer_one() -> None:
         assert rest[1].chunk.offset == 0
         # One more chunk was being written when the newer round came.
         sent = sum(map(len, half)) + rest[0].ByteSize()
-        assert first.total(Direction.DOWN, Layer.MESSAGE) == sent
+        assert first.totals()["down"]["message"] == sent
 
     run(scene)
 

@@ -165,9 +165,6 @@ class ByteCount:
         shares = {"devices": self.by_device(), "streams": self.by_stream()}
         return {"bytes": totals, **shares, "framing": framing}
 
-    def total(self, direction: Direction, layer: Layer) -> int:
-        return self.totals()[direction.name.lower()][_NAMES[layer]]
-
     def totals(self) -> Bytes:
         """The total of each direction and layer that was counted completely."""
         sums = sum(self._by_stream.values(), self._by_device.sum(axis=2))

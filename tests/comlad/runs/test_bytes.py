@@ -47,7 +47,7 @@ def test_counts_shared_bytes_once_for_the_stream() -> None:
             "down": {"payload": 0, "message": 100},
         }
     ]
-    assert byte_count.total(DOWN, MESSAGE) == 102
+    assert byte_count.totals()["down"]["message"] == 102
 
 
 def test_counts_more_bytes_than_32_bits_hold() -> None:
@@ -56,7 +56,7 @@ def test_counts_more_bytes_than_32_bits_hold() -> None:
     for _ in range(3):
         byte_count.add(UP, MESSAGE, (0,), 2**31)
 
-    assert byte_count.total(UP, MESSAGE) == 3 * 2**31
+    assert byte_count.totals()["up"]["message"] == 3 * 2**31
 
 
 class TestTcp:

@@ -71,7 +71,7 @@ class TestOverhead:
         byte_count.add_retransmitted((0,), 300)
 
         up = overhead(byte_count.totals(), byte_count.framing())["up"]
-        assert byte_count.total(UP, Layer.TCP) == 820
+        assert byte_count.totals()["up"]["tcp"] == 820
         assert (up["retransmitted"], up["rest"], up["packet_headers"]) == (300, 6, 66)
 
     @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from comlad.engine import Assignment, LastAccepted, RoundPlan
 from comlad.errors import MessageError
 from comlad.estimators import Ef21
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder
 
@@ -170,8 +170,8 @@ class TestCountedBytes:
         broadcast.count_simulated([devices], {}, counted)
 
         size = len(round_to(broadcast, devices))
-        assert counted.total(DOWN, Layer.MESSAGE) == size
-        assert counted.total(DOWN, Layer.PAYLOAD) == 10 * 8 + 300 * 2
+        assert counted.totals()["down"]["message"] == size
+        assert counted.totals()["down"]["payload"] == 10 * 8 + 300 * 2
 
     def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink()), ByteCount(300)
@@ -179,7 +179,7 @@ class TestCountedBytes:
         broadcast.count_simulated([(3, 1)], {}, counted)
 
         assert counted.by_stream()[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
-        assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (3, 1)))
+        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (3, 1)))
 
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
         broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
@@ -214,7 +214,7 @@ class TestCountedBytes:
         own = counted.by_device()["down"]["message"]
         assert [size - 5 for size in own] == [1, 1, 1, 2, 2, 3, 4, 5]
         size = len(round_to(broadcast, range(8)))
-        assert counted.total(DOWN, Layer.MESSAGE) == size
+        assert counted.totals()["down"]["message"] == size
         assert counted.by_stream()[0]["down"]["message"] == size - sum(own)
 
     def test_of_last_accepted_replies_belong_to_a_single_device(self) -> None:
@@ -234,7 +234,7 @@ class TestCountedBytes:
         broadcast.count_simulated([(0, 1, 6, 7)], {}, counted)
 
         assert counted.by_device()["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
-        assert counted.total(DOWN, Layer.MESSAGE) == len(round_to(broadcast, (0, 1, 6, 7)))
+        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (0, 1, 6, 7)))
         round = round_for(plan, [0, 1, 6, 7])
         assert round.slots == [1, 2]
         assert round.mask_keys == keys[1] + keys[6]

@@ -12,7 +12,7 @@ from comlad.compression import Payload
 from comlad.engine import RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound
 from comlad.wire._pieces import LARGE_CHUNK_BYTES, MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
@@ -106,8 +106,8 @@ class TestAReplyInChunks:
 
         feed(inbox, stream, messages)
 
-        assert counted.total(Direction.UP, Layer.MESSAGE) == sum(map(len, messages))
-        assert counted.total(Direction.UP, Layer.PAYLOAD) == len(stream) * 8 * Q
+        assert counted.totals()["up"]["message"] == sum(map(len, messages))
+        assert counted.totals()["up"]["payload"] == len(stream) * 8 * Q
         own = counted.by_device()["up"]["message"]
         for device, part in zip(stream, request.reply.parts, strict=True):
             alone = len(stream) == 1
@@ -131,7 +131,7 @@ class TestAReplyInChunks:
 
         assert f"plan {plan.plan_id ^ 1}" in reason
         assert inbox.replies.stray == [(2, reason)]
-        assert counted.total(Direction.UP, Layer.MESSAGE) == sum(map(len, late))
+        assert counted.totals()["up"]["message"] == sum(map(len, late))
         assert not inbox.is_flooding((2,))
         assert feed(inbox, (2,), chunks(plan)) == []
         assert list(inbox.replies.cohort.accepted) == [2]

@@ -289,7 +289,7 @@ class TestCountedBytes:
 
         inbox.receive(stream, data)
 
-        assert counted.total(UP, MESSAGE) == len(data)
+        assert counted.totals()["up"]["message"] == len(data)
 
     def test_of_each_part_belong_to_its_device(self) -> None:
         prepared = small()
@@ -329,8 +329,8 @@ class TestCountedBytes:
 
         (rejected,) = inbox.receive(stream, b"\xff\xff\xff")
 
-        assert counted.total(UP, MESSAGE) == 3
-        assert counted.total(DOWN, MESSAGE) == len(rejected)
+        assert counted.totals()["up"]["message"] == 3
+        assert counted.totals()["down"]["message"] == len(rejected)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from samples import fresh_rng
 from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder, parse_response
 from comlad.wire._chunks import Assembly
@@ -140,7 +140,7 @@ def test_continues_a_round_from_an_offset(offset: int) -> None:
 
     assert downloaded([start, *rest]) == memoryview(whole)
     assert broadcast.size((3,), None) == len(whole)
-    assert count.total(DOWN, Layer.PAYLOAD) == len(whole) - offset  # the framing counts first
+    assert count.totals()["down"]["payload"] == len(whole) - offset  # the framing counts first
 
 
 @pytest.mark.parametrize("devices", [(3,), (3, 1)])
@@ -153,9 +153,9 @@ class TestCountedBytes:
 
         Broadcast(plan, Downlink()).count_simulated([devices], {}, all_bytes)
 
-        assert all_bytes.total(DOWN, Layer.MESSAGE) == sum(map(len, sent(plan, devices)))
+        assert all_bytes.totals()["down"]["message"] == sum(map(len, sent(plan, devices)))
         keys = 16 * len(devices) if change else 0
-        assert all_bytes.total(DOWN, Layer.PAYLOAD) == 8 * Q + 2 * N + keys
+        assert all_bytes.totals()["down"]["payload"] == 8 * Q + 2 * N + keys
 
     def test_are_counted_when_each_message_is_sent(
         self, devices: tuple[int, ...], change: dict[str, Any]
@@ -173,11 +173,11 @@ class TestCountedBytes:
             broadcast.messages(devices, None, lambda: next(byte_counts, then))
         ):
             if number == 0:
-                assert now.total(DOWN, Layer.MESSAGE) == len(message)
+                assert now.totals()["down"]["message"] == len(message)
 
         for byte_count in (now, then):
             assert (
-                0 < byte_count.total(DOWN, Layer.PAYLOAD) <= byte_count.total(DOWN, Layer.MESSAGE)
+                0 < byte_count.totals()["down"]["payload"] <= byte_count.totals()["down"]["message"]
             )
         list(broadcast.messages(devices, None, lambda: both))
         assert both.totals() == all_bytes.totals()

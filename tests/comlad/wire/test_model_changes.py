@@ -14,7 +14,7 @@ from samples import first_plan, fresh_rng, repeatable, small
 from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder
 
@@ -124,12 +124,12 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
     broadcast.count_simulated([(4, 1)], {(4, 1): last_sent}, counted)
 
     data = round_to(broadcast, (4, 1), last_sent)
-    assert counted.total(Direction.DOWN, Layer.MESSAGE) == len(data)
+    assert counted.totals()["down"]["message"] == len(data)
     # Four changes of 8 bytes and their indices, or the full model; and 5 bytes of p.
     changed = pb.TrainResponse.FromString(data).round.model_change
     where = len(changed.indices)
     payload = 4 * 8 + where if last_sent else 8000
-    assert counted.total(Direction.DOWN, Layer.PAYLOAD) == payload + 5
+    assert counted.totals()["down"]["payload"] == payload + 5
     assert where == 0 or 4 <= where <= 6
 
 

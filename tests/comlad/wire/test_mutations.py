@@ -15,7 +15,6 @@ from samples import open_inbox, repeatable, small
 from wire_trees import broken, parse, write
 
 from comlad.errors import MessageError
-from comlad.runs import Direction, Layer
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     ReadyClaims,
@@ -71,7 +70,7 @@ def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
     inbox.receive(stream, data)
 
     assert sorted(inbox.replies.cohort.accepted) == []
-    assert counted.total(Direction.UP, Layer.MESSAGE) == len(data)
+    assert counted.totals()["up"]["message"] == len(data)
 
 
 def test_survives_random_values_of_the_right_length(servers: dict[str, Server]) -> None:
