@@ -67,7 +67,7 @@ def one_blas_thread() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of `comlad keys` for devices 0 to 9; read only."""
-    from comlad_deploy.keys import make_keys
+    from comlad_deploy.keys._authority import make_keys
 
     directory = tmp_path_factory.mktemp("keys")
     make_keys(directory, 10)

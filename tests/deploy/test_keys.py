@@ -12,7 +12,7 @@ from expected_errors import raises
 
 from comlad.config import SERVER, WATCHER, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
 from comlad_lab.cli import main
 from comlad_server.certificates import check_keys

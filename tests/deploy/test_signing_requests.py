@@ -21,7 +21,8 @@ from expected_errors import raises
 
 from comlad.config import SERVER, SERVER_NAME, WATCHER, PeerIdentity, read_keys
 from comlad.errors import ErrorCode, MessageError
-from comlad_deploy.keys import make_keys, manage_keys
+from comlad_deploy.keys import manage_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import issue_certificate, load_authority, load_certificate, to_pem
 from comlad_lab.cli import main
 from comlad_server._peers import Peers

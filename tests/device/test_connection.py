@@ -13,7 +13,7 @@ from loopback import loopback_server
 from stranger import Stranger
 from viewing import watch
 
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_device import connection
 from comlad_device._client import Client
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError

@@ -14,7 +14,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import SERVER, read_keys
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import (
     Authority,
     issue_certificate,

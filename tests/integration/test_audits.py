@@ -27,7 +27,7 @@ from comlad.audit import Auditor, CommittedStates
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
 from comlad.wire import ReadyClaims, encode_ready
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify
 from comlad_lab.view.watch import status_line

@@ -27,7 +27,7 @@ from system_hosts import installed
 
 from comlad.config import split_address
 from comlad.experiment import prepare, read_experiment
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_device._client import Client
 from comlad_device.connection import ServerRefusedError
 

@@ -13,7 +13,7 @@ from loopback import LoopbackServer, loopback_server
 from stranger import open_channel
 from viewing import watch
 
-from comlad_deploy.keys import make_keys, revoke_keys
+from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.view.watch import WatchError
 

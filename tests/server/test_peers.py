@@ -12,7 +12,7 @@ from expected_errors import raises
 
 from comlad.config import PeerIdentity
 from comlad.errors import MessageError, Status
-from comlad_deploy.keys import make_keys, revoke_keys
+from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_server import _peers
 from comlad_server._peers import Peers, peer_identity

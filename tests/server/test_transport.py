@@ -18,7 +18,7 @@ from samples import small
 from comlad.config import SERVER, read_keys
 from comlad.errors import ConfigError, ErrorCode, RoundError
 from comlad.wire import transport_bound
-from comlad_deploy.keys import make_keys
+from comlad_deploy.keys._authority import make_keys
 from comlad_server._transport import (
     CertificateReloader,
     choose_transport,

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 from cluster import PATIENCE_S
 
-from comlad_deploy.keys import make_keys, revoke_keys
+from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_server.dashboard import Dashboard
 from comlad_server.dashboard._access import Access, TlsKeys
 from comlad_server.dashboard._http import DashboardServer
