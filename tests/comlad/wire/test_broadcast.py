@@ -14,11 +14,10 @@ from comlad.engine import Assignment, LastAccepted, RoundPlan
 from comlad.errors import MessageError
 from comlad.estimators import Ef21
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder
 
-DOWN = Direction.DOWN
 COMMON = RandomSparsification(4, "common")
 
 

@@ -27,13 +27,11 @@ from comlad.engine import LastAccepted, RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared, prepare
 from comlad.problems import PROBLEMS
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound
 from comlad.wire._uplink import plan_bound
 
-UP, DOWN = Direction.UP, Direction.DOWN
-PAYLOAD, MESSAGE = Layer.PAYLOAD, Layer.MESSAGE
 Stream = tuple[int, ...]
 
 

@@ -12,13 +12,12 @@ from samples import fresh_rng
 from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.method import Downlink
-from comlad.runs import ByteCount, Direction
+from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder, parse_response
 from comlad.wire._chunks import Assembly
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 
-DOWN = Direction.DOWN
 N, Q = 300, MAX_MESSAGE_BYTES // 8 + 1
 BOUND = RoundDecoder(sample_welcome(N, Q, 2)).max_bytes
 
