@@ -27,13 +27,11 @@ from comlad.engine import LastAccepted, RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared, prepare
 from comlad.problems import PROBLEMS
-from comlad.runs import ByteCount, Direction, Layer
+from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound
 from comlad.wire._uplink import plan_bound
 
-UP, DOWN = Direction.UP, Direction.DOWN
-PAYLOAD, MESSAGE = Layer.PAYLOAD, Layer.MESSAGE
 Stream = tuple[int, ...]
 
 
@@ -289,7 +287,7 @@ class TestCountedBytes:
 
         inbox.receive(stream, data)
 
-        assert counted.total(UP, MESSAGE) == len(data)
+        assert counted.totals()["up"]["message"] == len(data)
 
     def test_of_each_part_belong_to_its_device(self) -> None:
         prepared = small()
@@ -329,8 +327,8 @@ class TestCountedBytes:
 
         (rejected,) = inbox.receive(stream, b"\xff\xff\xff")
 
-        assert counted.total(UP, MESSAGE) == 3
-        assert counted.total(DOWN, MESSAGE) == len(rejected)
+        assert counted.totals()["up"]["message"] == 3
+        assert counted.totals()["down"]["message"] == len(rejected)
 
 
 @pytest.mark.parametrize(
