@@ -8,9 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import error_context, require
-from comlad.engine import describe_participants
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, describe_filled_in, prepare, read_experiment_file
+from comlad.experiment import prepare, read_experiment_file
 from comlad.problems import NeuralNetwork
 from comlad.runs import check_steps
 from comlad_lab.progress import progress
@@ -61,7 +60,8 @@ def run_file(
         undecoded = undecoded_in(replay, rounds)  # before the run, which may overwrite the file
     prepared = ready_to_run(prepared, out, settings)
     if not as_json:
-        _print_setup(prepared)
+        for line in prepared.describe():
+            print(line, flush=True)
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
         with progress(name, rounds, as_json, is_slow) as show:
@@ -81,12 +81,3 @@ def run_file(
                 logger.warning("%s", difference)
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
     check_steps(summary)
-
-
-def _print_setup(prepared: Prepared) -> None:
-    experiment = prepared.experiment
-    texts = {"data": prepared.describe_data(), "devices": describe_participants(experiment.devices)}
-    lines = [f"{label}: {text}" for label, text in texts.items() if text]
-    privacy = [f"privacy: {line}" for line in prepared.describe_privacy()]
-    for line in (*lines, *describe_filled_in(experiment), *privacy):
-        print(line, flush=True)

@@ -9,15 +9,8 @@ from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
-from comlad.engine import describe_participants
 from comlad.errors import ConfigError, RoundError, describe_exception
-from comlad.experiment import (
-    Prepared,
-    describe_filled_in,
-    prepare,
-    read_experiment_file,
-    run_warnings,
-)
+from comlad.experiment import Prepared, prepare, read_experiment_file, run_warnings
 from comlad.privacy import SIMULATED
 from comlad.process.allocator import (
     collect_less_often,
@@ -73,14 +66,8 @@ def main(arguments: list[str] | None = None) -> None:
             logger.warning("%s", warning)
         if experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
             logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
-        if description := prepared.describe_data():
-            logger.info("data: %s", description)
-        if participants := describe_participants(experiment.devices):
-            logger.info("devices: %s", participants)
-        for line in describe_filled_in(prepared.experiment):
-            logger.info("%s", line)
-        for line in prepared.describe_privacy():
-            logger.log(logging.WARNING if line == SIMULATED else logging.INFO, "privacy: %s", line)
+        for line in prepared.describe():
+            logger.log(logging.WARNING if line.endswith(SIMULATED) else logging.INFO, "%s", line)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _set_memory(prepared, options.spool)
         printer = event_printer(options.json, json_log=options.log_format == "json")

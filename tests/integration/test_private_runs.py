@@ -113,12 +113,12 @@ def test_refuses_a_file_whose_width_reveals_a_record(tmp_path: Path) -> None:
 
 
 def test_says_what_to_expect(tmp_path: Path) -> None:
-    promise, cost, mode = simulated(tmp_path).describe_privacy()
+    *_, promise, cost, mode = simulated(tmp_path).describe()
 
-    assert promise.startswith("epsilon = 2, delta = 1e-05 for each of 20 records after 4 rounds")
+    assert "privacy: epsilon = 2, delta = 1e-05 for each of 20 records after 4 rounds" in promise
     assert f"{2 / 0.50155 * 6**0.5 / (10 * 2**0.5):.2f} times the clip" in cost
     assert "protects nobody" in mode
-    assert "no useful model" in simulated(tmp_path, "rounds=400").describe_privacy()[1]
+    assert "no useful model" in simulated(tmp_path, "rounds=400").describe()[-2]
     assert "weak" in run_warnings(simulated(tmp_path, "privacy.epsilon=11"))[0]
 
 

@@ -9,7 +9,14 @@ import numpy as np
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
 from comlad.datasets import select_subsets
-from comlad.engine import DeviceGroup, Roster, RoundHook, ServerState, device_group
+from comlad.engine import (
+    DeviceGroup,
+    Roster,
+    RoundHook,
+    ServerState,
+    describe_participants,
+    device_group,
+)
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
@@ -19,6 +26,7 @@ from comlad.experiment._features.weights import sample_counts
 from comlad.experiment._loaded import Feature, Loaded, Saved
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
+from comlad.experiment._toml_tables import describe_filled_in
 from comlad.method import (
     DownlinkStage,
     Method,
@@ -161,9 +169,13 @@ class Prepared(Loaded):
             holders = f"each device gets {subsets} per round" + ", at random" * (tasks == "redrawn")
         return self.all_data.describe(holders)
 
-    def describe_privacy(self) -> list[str]:
-        """Describe the guarantees of the run's features and their cost, in a few lines."""
-        return [line for feature in self.features for line in feature.describe()]
+    def describe(self) -> list[str]:
+        """The lines to show before a run: its data, participants, presets and privacy."""
+        participants = describe_participants(self.experiment.devices)
+        texts = {"data": self.describe_data(), "devices": participants}
+        lines = [f"{label}: {text}" for label, text in texts.items() if text]
+        lines += describe_filled_in(self.experiment)
+        return lines + [line for feature in self.features for line in feature.describe()]
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""

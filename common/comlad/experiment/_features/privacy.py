@@ -31,7 +31,9 @@ class DifferentialPrivacy(Feature):
 
     def describe(self) -> list[str]:
         rounds, devices = self.experiment.rounds, self.experiment.devices.participants
-        return self.settings.describe(rounds, self.run.objective.dimension, devices, self.run.sizes)
+        dimension = self.run.objective.dimension
+        lines = self.settings.describe(rounds, dimension, devices, self.run.sizes)
+        return [f"privacy: {line}" for line in lines]
 
     @staticmethod
     def warnings(experiment: Experiment) -> list[str]:
