@@ -31,7 +31,6 @@ from comlad.engine._devices import (
     Devices,
     Secrets,
     byzantine_devices,
-    describe_participants,
     process_groups,
 )
 from comlad.engine._hooks import HookState, RoundHook
@@ -89,7 +88,6 @@ __all__ = [
     "close_round",
     "default_target",
     "describe_build",
-    "describe_participants",
     "device_group",
     "device_messages",
     "is_omniscient",

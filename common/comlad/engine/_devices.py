@@ -174,6 +174,18 @@ class Devices(Validated):
         more = range(byzantine + 1, min(f, drawn) + 1)
         return sum(comb(f, i) * comb(count - f, drawn - i) for i in more) / comb(count, drawn)
 
+    def describe_participants(self) -> str | None:
+        """Describe partial participation and its risk in one line; None if all participate."""
+        if self.per_round is None:
+            return None
+        text = f"{self.per_round} of {self.count} participate in each round"
+        if self.tolerated:
+            expected = self.tolerated_per_round
+            probability = self.probability_of_more(expected)
+            rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
+            text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
+        return text
+
 
 @dataclass(frozen=True, eq=False)
 class Secrets:
@@ -234,19 +246,6 @@ def draw_participants(
     if connected is not None:
         order = [device for device in order if device in connected]
     return tuple(sorted(order[: devices.per_round]))
-
-
-def describe_participants(devices: Devices) -> str | None:
-    """Describe partial participation and its risk in one line; None if all devices participate."""
-    if devices.per_round is None:
-        return None
-    text = f"{devices.per_round} of {devices.count} participate in each round"
-    if devices.tolerated:
-        expected = devices.tolerated_per_round
-        probability = devices.probability_of_more(expected)
-        rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
-        text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
-    return text
 
 
 @cache

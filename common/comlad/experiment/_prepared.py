@@ -9,14 +9,7 @@ import numpy as np
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
 from comlad.datasets import select_subsets
-from comlad.engine import (
-    DeviceGroup,
-    Roster,
-    RoundHook,
-    ServerState,
-    describe_participants,
-    device_group,
-)
+from comlad.engine import DeviceGroup, Roster, RoundHook, ServerState, device_group
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
@@ -171,7 +164,7 @@ class Prepared(Loaded):
 
     def describe(self) -> list[str]:
         """The lines to show before a run: its data, participants, presets and privacy."""
-        participants = describe_participants(self.experiment.devices)
+        participants = self.experiment.devices.describe_participants()
         texts = {"data": self.describe_data(), "devices": participants}
         lines = [f"{label}: {text}" for label, text in texts.items() if text]
         lines += describe_filled_in(self.experiment)

@@ -6,7 +6,7 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.engine import Devices, byzantine_devices, describe_participants, process_groups
+from comlad.engine import Devices, byzantine_devices, process_groups
 from comlad.engine._devices import draw_participants
 from comlad.errors import ConfigError
 from comlad.method import Sampling
@@ -107,7 +107,7 @@ class TestParticipants:
         ],
     )
     def test_are_described(self, devices: Devices, numbers: list[str]) -> None:
-        assert re.findall(r"\d[\d,]*", describe_participants(devices) or "") == numbers
+        assert re.findall(r"\d[\d,]*", devices.describe_participants() or "") == numbers
 
     def test_probability_of_more_is_that_of_a_draw(self) -> None:
         devices = Devices(100, 3, per_round=20)
