@@ -191,8 +191,8 @@ class TrainingRun:
     async def _deliver_final_model(self) -> bool:
         """Send the final model and collect its metrics; return True if any device wanted it."""
         session, connections, final = self._session, self.connections, self.connections.final
-        model, buffers = session.recorded_model, session.recorded_buffers
-        final.publish(self._prepared, session.state.round, model, buffers)
+        recorded = session.recorded_state
+        final.publish(self._prepared, session.state.round, recorded.model, recorded.buffers)
         if not final.pending:
             return False
         connections.emit("delivering", devices=sorted(final.pending))

@@ -146,7 +146,7 @@ class Results(AbstractContextManager["Results"]):
                 write_model_directory(
                     draft, problem, objective, best.model, best.buffers, description=description
                 )
-        model, buffers = session.recorded_model, session.recorded_buffers
+        model, buffers = session.recorded_state.model, session.recorded_state.buffers
         description = describe_model(prepared, model)
         if len(buffers):
             with _name_in_error(path := self.directory / "buffers.npy"), replacing(path) as file:

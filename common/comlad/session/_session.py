@@ -161,13 +161,9 @@ class Session:
         return self._recorded.selection.best
 
     @property
-    def recorded_model(self) -> Vector:
-        """The model after the last recorded round, which the summary describes."""
-        return self._recorded.state.model
-
-    @property
-    def recorded_buffers(self) -> Vector:
-        return self._recorded.state.buffers
+    def recorded_state(self) -> ServerState:
+        """The state after the last recorded round, which the summary describes."""
+        return self._recorded.state
 
     def replace_job(self, job: Job) -> None:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
@@ -211,7 +207,7 @@ class Session:
 
     def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
         """Add the reports on the final model to the summary; those of `missing` may be late."""
-        devices, state = self.roster.devices, self._recorded.state
+        devices, state = self.roster.devices, self.recorded_state
         sites = self._sites(state.round, reports, range(devices.count), missing, devices.tolerated)
         self.totals.add_reports(state.round, reports, sites.combined())
         selection = self._selection.after_sites(state, sites)

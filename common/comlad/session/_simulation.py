@@ -128,9 +128,9 @@ class Simulation:
         """Give the final model to the devices, and add their metrics to the summary."""
         session, reports = self.session, dict[int, SiteReport]()
         if session.failure is None and (evaluator := session.method.local.evaluator) is not None:
-            model, buffers = session.recorded_model, session.recorded_buffers
+            final = session.recorded_state
             for process in self._processes:
-                metrics = [evaluator.final_metrics(i, model, buffers) for i in process]
+                metrics = [evaluator.final_metrics(i, final.model, final.buffers) for i in process]
                 reports |= parse_report(encode_report(session.state.round, metrics), process)[1]
             session.add_final_reports(reports)
 
