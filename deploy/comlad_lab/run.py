@@ -11,7 +11,6 @@ from typing import Any, Literal
 
 from threadpoolctl import threadpool_limits
 
-from comlad.audit import Auditor
 from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.estimators import ESTIMATORS
@@ -154,7 +153,7 @@ def _run_simulated(
     ):
         if settings.dashboard:
             _serve_dashboard(pages, out, watch)
-        summary = run_inprocess(prepared, results, settings, resumed, watch, before_round=check)
+        summary = run_inprocess(prepared, results, settings, watch, before_round=check)
         _drop_large_states(prepared, out, summary)
         return summary
 
@@ -163,7 +162,6 @@ def run_inprocess(
     prepared: Prepared,
     results: Results,
     settings: RunSettings,
-    resumed: Checkpoint | None = None,
     watch: Watch = lambda _: None,
     *,
     before_round: Callable[[], None] = lambda: None,
@@ -171,6 +169,7 @@ def run_inprocess(
     """Simulate the remaining rounds. The results are written even if the run fails."""
     every, per_process = settings.checkpoint_every, settings.per_process
     checkpoints = Checkpoints(results.directory, prepared, every) if every else None
+    resumed = results.resumed
     start = None if resumed is None else resumed.snapshot
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(
@@ -186,10 +185,9 @@ def run_inprocess(
                 totals = {"seconds": time.perf_counter() - started}
                 omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
                 snapshot = session.snapshot() if omits_devices else simulation.snapshot()
-                checkpoint = Checkpoint(snapshot, results.rounds_bytes(), totals)
                 try:
                     results.sync()
-                    checkpoints.save(checkpoint)
+                    checkpoints.save(Checkpoint(snapshot, results.rounds_bytes(), totals))
                 except OSError as error:
                     logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
@@ -199,8 +197,8 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
-                for auditor in (hook for hook in session.hooks if isinstance(hook, Auditor)):
-                    for finding in write_audit(results.directory, auditor):
+                if simulation.auditor is not None:
+                    for finding in write_audit(results.directory, simulation.auditor):
                         logger.warning("%s", finding.sentence)
                 results.add_round(record)
                 if (rollback := record.participation.rollback) is not None:

@@ -285,7 +285,7 @@ class TestALargeModel:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")
         resumed = find_checkpoint(out, prepared)
         with Results(out, prepared.experiment, resumed) as results:
-            run_inprocess(prepared, results, RunSettings(checkpoint_every=1), resumed)
+            run_inprocess(prepared, results, RunSettings(checkpoint_every=1))
         return (out / "model.npy").read_bytes()
 
     def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:

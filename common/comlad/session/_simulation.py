@@ -65,8 +65,8 @@ class Simulation:
         elif arrivals is None and fleet is not None:
             arrivals = SimulatedClock(fleet, processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
-        self._auditor = next((hook for hook in session.hooks if isinstance(hook, Auditor)), None)
-        commits = self._auditor is not None and self._auditor.has_commitments
+        self.auditor = next((hook for hook in session.hooks if isinstance(hook, Auditor)), None)
+        commits = self.auditor is not None and self.auditor.has_commitments
         committed = CommittedStates(job.method.estimator) if commits else None
         attackers = frozenset(() if roster.devices.redraw else chain(*byzantine))
         states = {} if snapshot is None else snapshot.device_states()
@@ -109,11 +109,11 @@ class Simulation:
         may_close = source.is_replay or roster.may_skip(opened.cohort)
         if not may_close and (too_few := roster.shortfall(opened.cohort)):
             raise RoundError(f"round {round}: {too_few.reason}", code=too_few.code)
-        if self._auditor is not None:
-            self._auditor.forced = recorded.audit.audited if recorded.audit else None
+        if self.auditor is not None:
+            self.auditor.forced = recorded.audit.audited if recorded.audit else None
         closed = session.close_round(opened)
-        if self._auditor is not None:
-            self._audit(self._auditor, opened.byte_count, recorded)
+        if self.auditor is not None:
+            self._audit(self.auditor, opened.byte_count, recorded)
         self._devices.close(opened.cohort, closed.state, closed.pending)
         return closed
 
