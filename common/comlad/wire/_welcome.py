@@ -123,8 +123,19 @@ class Welcome:
 
     def check_compatibility(self, attack: Attack | None) -> None:
         """Raise ConfigError if the settings conflict with each other, or with this attack."""
-        stages = self.problem, self.coding, self.estimator, self.compressor, self.batch, self.local
-        check_compatibility(Setup(*stages, self.audited, self.privacy, attack, runner="processes"))
+        setup = Setup(
+            problem=self.problem,
+            coding=self.coding,
+            estimator=self.estimator,
+            compressor=self.compressor,
+            batch_size=self.batch,
+            local=self.local,
+            audited=self.audited,
+            privacy=self.privacy,
+            attack=attack,
+            runner="processes",
+        )
+        check_compatibility(setup)
 
     def arithmetic(self, local: LocalUpdate) -> Arithmetic:
         """Fingerprint the arithmetic of this process by computing one gradient."""
