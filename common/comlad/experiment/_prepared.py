@@ -19,6 +19,7 @@ from comlad.experiment._features.weights import sample_counts
 from comlad.experiment._loaded import Feature, Loaded, Saved
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
+from comlad.experiment._toml_tables import describe_filled_in
 from comlad.method import (
     DownlinkStage,
     Method,
@@ -161,9 +162,13 @@ class Prepared(Loaded):
             holders = f"each device gets {subsets} per round" + ", at random" * (tasks == "redrawn")
         return self.all_data.describe(holders)
 
-    def describe_privacy(self) -> list[str]:
-        """Describe the guarantees of the run's features and their cost, in a few lines."""
-        return [line for feature in self.features for line in feature.describe()]
+    def describe(self) -> list[str]:
+        """The lines to show before a run: its data, participants, presets and privacy."""
+        participants = self.experiment.devices.describe_participants()
+        texts = {"data": self.describe_data(), "devices": participants}
+        lines = [f"{label}: {text}" for label, text in texts.items() if text]
+        lines += describe_filled_in(self.experiment)
+        return lines + [line for feature in self.features for line in feature.describe()]
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""
