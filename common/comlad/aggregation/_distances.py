@@ -7,6 +7,7 @@ For many short vectors (`is_tall`), the n×n matrices are factored or computed i
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import gt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +27,8 @@ _LARGEST_SQUARE = 1e300
 MANY = 1000
 # The number of rows in a block. Matrix products with fewer rows are slower.
 _HEIGHT = 192
+# Up to this ratio n/Q, the mirrored blocks (n²/4 values) take at most 2.5 times the factor's size.
+_MIRRORED = 10
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,10 +53,18 @@ class FactoredGram:
 
     def blocks(self) -> Iterator[tuple[slice, Floats]]:
         """Yield consecutive rows and their entries, shape (m, n); overflows are not finite."""
-        for start in range(0, len(self.factor), _HEIGHT):
+        factor, (n, dimension) = self.factor, self.factor.shape
+        # Keeping the entries right of the diagonal for later rows saves half of the products.
+        is_mirrored = n <= _MIRRORED * dimension
+        left: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
+        for start in range(0, n, _HEIGHT):
             rows = slice(start, start + _HEIGHT)
             with np.errstate(over="ignore", invalid="ignore"):
-                block = self.factor[rows] @ self.factor.T
+                block = factor[rows] @ factor[start if is_mirrored else 0 :].T
+            if is_mirrored:
+                block = np.hstack([*left.pop(start), block])
+                for later, parts in left.items():
+                    parts.append(block[:, later : later + _HEIGHT].T.copy())
             yield rows, block
 
 
@@ -65,6 +76,8 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> Floats:
     and vectors equal to that row have products of exactly zero.
     """
     gram = _products(vectors)
+    if weights is None and not _may_be_clustered(gram):
+        return gram
     # Do not center on the mean: one huge Byzantine vector moves it so far that the differences
     # between honest vectors are lost to rounding.
     row, square = central_row(gram, weights)
@@ -203,6 +216,13 @@ def _distances(block: Floats, squares: Floats, rows: slice) -> Floats:
             distances[np.isnan(distances)] = np.inf
     distances.reshape(-1)[rows.start :: len(squares) + 1] = 0
     return distances
+
+
+def _may_be_clustered(gram: Floats) -> bool:
+    """Return False if the norms alone show that no row is close to more than half of the rows."""
+    # In a cluster, the ratio of the norms is at most (1 + √_CLOSE)/(1 − √_CLOSE).
+    ascending, half = sorted(gram.diagonal().tolist()), len(gram) // 2
+    return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
 
 
 def _products(vectors: Matrix, center: int | None = None) -> Floats:
