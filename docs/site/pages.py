@@ -105,13 +105,10 @@ def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosi
 def write_reference(directory: Path) -> None:
     """Write the pages of the library that the navigation has, which mkdocstrings fills."""
     directory.mkdir(exist_ok=True)
-    for package in re.findall(r"reference/(\w+)\.md", (SITE / "zensical.toml").read_text("utf-8")):
-        if (ROOT / "docs/reference" / f"{package}.md").exists():
-            continue
-        text = f"# comlad.{package}\n\n::: comlad.{package}\n"
-        if package == "comlad":
-            text = "# comlad\n\n::: comlad_lab.api\n"
-        (directory / f"{package}.md").write_text(text, "utf-8")
+    navigation = (SITE / "zensical.toml").read_text("utf-8")
+    for package in re.findall(r"reference/(comlad[\w.]*)\.md", navigation):
+        source = "comlad_lab.api" if package == "comlad" else package
+        (directory / f"{package}.md").write_text(f"# {package}\n\n::: {source}\n", "utf-8")
 
 
 def option_sections() -> Iterator[str]:

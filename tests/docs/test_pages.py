@@ -71,7 +71,9 @@ def test_links_from_the_readme_and_the_navigation_lead_to_every_page(tmp_path: P
     pages.main(tmp_path)
 
     collected = {path.relative_to(tmp_path / "pages").as_posix() for path in tmp_path.rglob("*.md")}
-    shown = {*re.findall(r'"([\w/-]+\.md)"', (tmp_path / "zensical.toml").read_text("utf-8"))}
+    listed = re.findall(r'"([\w./-]+\.md)"', (tmp_path / "zensical.toml").read_text("utf-8"))
+    shown = set(listed)
     written = {page.removeprefix("docs/") for page in WRITTEN if page != "README.md"}
+    assert len(shown) == len(listed)
     assert shown <= collected
     assert {page for page in written if page.count("/") < 2} <= shown
