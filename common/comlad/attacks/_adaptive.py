@@ -117,7 +117,7 @@ class SelectiveOmission(Validated):
     Attacker knowledge: the labels of its own subsets.
 
     Args:
-        classes: The labels to suppress. If the problem has no labels, the numbers of the subsets.
+        classes: The labels to suppress. For a problem without classes, the subset numbers.
     """
 
     classes: _Classes = (1, 3, 8, 9)
@@ -127,7 +127,7 @@ class SelectiveOmission(Validated):
     def __call__(self, view: View) -> Vector | None:
         data: Any = without_local_steps(view.objective)
         labels = view.subsets
-        if hasattr(data, "labels"):
+        if hasattr(data, "labels") and not (data.labels % 1).any():  # not regression targets
             by_subset = np.split(data.labels, np.cumsum(data.sizes)[:-1])
             labels = np.concatenate([by_subset[subset] for subset in view.subsets])
         return None if np.isin(labels, self.classes).mean() >= 0.5 else view.honest

@@ -95,6 +95,17 @@ def test_selective_omission_withholds_exactly_the_chosen_classes() -> None:
     assert [device for device, each in enumerate(payloads) if each is None] == [2]
 
 
+@pytest.mark.parametrize("kind", ["linear-regression", "least-squares", "quadratic"])
+def test_selective_omission_withholds_subsets_if_there_are_no_classes(kind: str) -> None:
+    attack = {"kind": "selective-omission", "classes": [2, 5]}
+    devices = {"count": 10, "byzantine": [*range(4)]}
+    fixed = {"devices": devices, "problem": {"kind": kind}, "coding": {"tasks": "fixed"}}
+
+    payloads = first_payloads(digits(attack, **fixed))
+
+    assert [device for device, each in enumerate(payloads) if each is None] == [2]
+
+
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
