@@ -171,7 +171,8 @@ def _quantity(cells: Cells, values: Sequence[str]) -> str:
     options = cells.options
     *first, last = (_meaning(x) + (" in %" if cells.is_percent(x) else "") for x in values)
     value = f"{', '.join(first)} and {last}" if first else last
-    value = value[:1].upper() + value[1:]
+    if value[:1].isascii():  # ε and its capital are different symbols
+        value = value[:1].upper() + value[1:]
     if cells.target is not None:
         units = {"bytes": "Uplink bytes", "traffic": "Bytes of all devices in both directions"}
         units["seconds"] = cells.results.seconds_name.capitalize()
@@ -197,7 +198,8 @@ def _quantity(cells: Cells, values: Sequence[str]) -> str:
 def _meaning(value: str) -> str:
     """The first line of a function's docstring, or the name of a metric."""
     text = (loaded_function(value).__doc__ or "") if is_reference(value) else ""
-    return text.strip().partition("\n")[0].rstrip(".") or value_name(value)
+    line = text.strip().partition("\n")[0].rstrip(".") or value_name(value)
+    return line[0].lower() + line[1:] if line.startswith(("The ", "A ", "An ")) else line
 
 
 def to_latex(cells: Cells) -> str:

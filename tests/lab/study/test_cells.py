@@ -12,6 +12,7 @@ from study_samples import AXES, made_up, result, study_of
 from comlad.errors import ConfigError
 from comlad_lab.study import RunResult
 from comlad_lab.study._cells import Cell, Cells, differ, with_error
+from comlad_lab.study._result_tables import caption
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 FAILED = RunResult(failure="it diverged")
@@ -78,6 +79,15 @@ def test_has_a_column_for_each_value(tmp_path: Path) -> None:
     assert (cells.rows, cells.across) == (["rule", "load"], None)
     first = cells.table["mean", "d = 1"]
     assert [cell.mean for cell in first.values()] == [1.05, -7.95, 100]
+
+
+def test_joins_the_docstrings_of_functions_into_one_caption(tmp_path: Path) -> None:
+    functions = 'def a(run): "ε, a bound."; return 1\ndef b(run): "The rate."; return 2\n'
+    (tmp_path / "own.py").write_text(functions, "utf-8")
+
+    cells = cells_of(tmp_path, 'value = ["own.py:a", "own.py:b"]', [1, 2, 3, 4])
+
+    assert caption(cells).startswith("ε, a bound and the rate")
 
 
 def test_the_largest_accuracy_and_the_smallest_loss_are_the_best(tmp_path: Path) -> None:
