@@ -103,6 +103,10 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += f" {mark}: best in its column."
     if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
+    if cells.options.target == "common":
+        text += " The target is the best value that every run reaches in some round."
+    if "payload_bits_bound" in cells.values:
+        text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":

@@ -90,6 +90,13 @@ def test_joins_the_docstrings_of_functions_into_one_caption(tmp_path: Path) -> N
     assert caption(cells).startswith("ε, a bound and the rate")
 
 
+@pytest.mark.parametrize(("target", "is_explained"), [('"common"', True), ("5", False)])
+def test_explains_a_target_that_it_chose(target: str, is_explained: bool, tmp_path: Path) -> None:
+    cells = cells_of(tmp_path, f"target = {target}", [1, 2, 3, 4])
+
+    assert ("best value that every run reaches" in caption(cells)) == is_explained
+
+
 def test_the_largest_accuracy_and_the_smallest_loss_are_the_best(tmp_path: Path) -> None:
     runs = {"mean": result(accuracy=[0, 0.5], loss=[9, 3]), "median": result(accuracy=[0, 0.9])}
     runs["median"] = result(accuracy=[0, 0.9], loss=[9, 4])
