@@ -8,7 +8,7 @@ from pathlib import Path
 
 from comlad.config import require
 from comlad.files import write_generated_file
-from comlad_deploy.templates import Values, render
+from comlad_deploy.templates import JINJA
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports
 
@@ -23,15 +23,6 @@ def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
 def compose_file(count: int, own_data: bool = False) -> str:
     """Render compose.yaml for `count` devices; `own_data` gives each one a private data volume."""
     require(1 <= count <= _MAX_DEVICES, "--devices", count, f"must be from 1 to {_MAX_DEVICES}")
-    devices = [str(device) for device in range(count)]
-    values: Values = {
-        "count": str(count),
-        "options": f"--devices {count}" + " --own-data" * own_data,
-        "device": devices,
-        "data_owner": ["server", *(f"device-{device}" for device in devices)] if own_data else [],
-        "if_data": [""] if own_data else [],
-    }
-    values["data_notes"] = [render("compose/data-notes.yaml", values)] if own_data else []
-    values["data_service"] = [render("compose/data-service.yaml", values)] if own_data else []
-    services = [render("compose/device-service.yaml", values | {"device": i}) for i in devices]
-    return render("compose/compose.yaml", values | {"device_services": services}) + "\n"
+    owners = ["server", *(f"device-{device}" for device in range(count))] if own_data else []
+    template = JINJA.get_template("compose.yaml")
+    return template.render(count=count, own_data=own_data, data_owners=owners)

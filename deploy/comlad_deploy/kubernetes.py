@@ -1,6 +1,5 @@
 """`comlad kubernetes`: manifests for a server and its devices (docs/guides/kubernetes.md)."""
 
-import json
 import logging
 import os
 import re
@@ -20,14 +19,13 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment_file, write_experiment
 from comlad.files import write_generated_file
 from comlad.problems import NeuralNetwork
-from comlad_deploy.templates import TEMPLATES, Values, render
+from comlad_deploy.templates import JINJA, TEMPLATES
 
 logger = logging.getLogger(__name__)
 
 # A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
 _MAX_DEVICES, _MAX_BYTES = 1000, 10**6
-_VOLUME = "/data"  # the mount point of `_CLAIM`
-_CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "comlad-data", "readOnly": True}}
+_VOLUME = "/data"  # the mount point of the data volume in the templates
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,27 +101,23 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     files = _PodFiles(experiment, deployment.files)
     groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     honest, byzantine = ([device for (device,) in each] for each in groups)
-    by_name = {"devices": honest, "byzantine": byzantine}
-    jobs = [_job(deployment, files, name, ids) for name, ids in by_name.items() if ids]
-    is_network = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-    values: Values = {
-        "namespace": json.dumps(deployment.namespace),
-        "image": json.dumps(deployment.image or f"comlad:{version('comlad')}"),
-        "files": json.dumps([f"files/{name}" for name in sorted(files.copied)]),
-        "code": json.dumps([f"files/{name}" for name in sorted(files.code)]),
-        "secrets": [f"devices {job['job']} {job['ids']}" for job in jobs],
+    entry = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
+    values = {
+        "namespace": deployment.namespace,
+        "image": deployment.image or f"comlad:{version('comlad')}",
+        "files": [f"files/{name}" for name in sorted(files.copied)],
+        "code": [f"files/{name}" for name in sorted(files.code)],
+        "jobs": {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids},
+        "on_volume": sorted(files.on_volume),
+        "script": files.command,
+        "data": deployment.data,
+        "own_entry": "${device}".join(map(shlex.quote, entry)),
+        "has_privacy": experiment.privacy is not None,
         # Importing PyTorch alone takes 216 MiB.
-        "server_request": "1Gi" if is_network else "256Mi",
-        "server_limit": "4Gi" if is_network else "1Gi",
-        "device_request": "512Mi" if is_network else "96Mi",
-        "device_limit": "1Gi" if is_network else "256Mi",
-        "mounts": _yaml(files.mounts()),
-        "volumes": _yaml([_CLAIM] if files.on_volume else []),
+        "uses_torch": isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts,
     }
-    for path in (TEMPLATES / "kubernetes").iterdir():
-        documents = [values | job for job in jobs] if path.name == "devices.yaml" else [values]
-        text = "---\n".join(f"{render(path, each)}\n" for each in documents)
-        write_generated_file(out / path.name, text)
+    for name in os.listdir(TEMPLATES / "kubernetes"):
+        write_generated_file(out / name, JINJA.get_template(f"kubernetes/{name}").render(values))
     for name, contents in files.copied.items():
         write_generated_file(out / "files" / name, contents)
     return _describe(deployment, files, byzantine, out)
@@ -147,13 +141,6 @@ class _PodFiles:
         of_script = {*added, *self.command} if self.command else set()
         # The files that honest devices get.
         self.code = {x for x in self.copied if x.endswith(".py") or f"./{x}" in of_script}
-
-    def mounts(self) -> list[object]:
-        """Mount only the files that the experiment refers to, not the whole volume."""
-        return [
-            {"name": "data", "mountPath": f"{_VOLUME}/{path}", "subPath": path, "readOnly": True}
-            for path in sorted(self.on_volume)
-        ]
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
@@ -189,45 +176,6 @@ class _PodFiles:
             message = f"rename {path}: the experiment already has a different file with that name"
             raise ConfigError(message, code="conflict")
         return f"./{path.name}"
-
-
-def _job(deployment: Deployment, files: _PodFiles, name: str, ids: Sequence[int]) -> Values:
-    """The template values of devices.yaml for the Job "devices" or "byzantine"."""
-    # Only attackers get the experiment's seed and data, which omniscient attacks need.
-    attacks = name == "byzantine"
-    options = ["--experiment=/etc/comlad/experiment.toml"] if attacks else []
-    mounts = files.mounts() if attacks else []
-    volumes: list[object] = [_CLAIM] if mounts or deployment.data else []
-    init_mounts, own_data = [], []
-    if deployment.data is not None:
-        own = {"name": "own", "mountPath": "/own"}
-        if not files.command:  # a script reads its data itself
-            options.append(f"--data=/own/{deployment.data}")
-        if deployment.experiment.privacy is not None and not attacks:
-            options.append("--simulate-privacy")
-        mounts.append({**own, "readOnly": True})
-        volumes.append({"name": "own", "emptyDir": {}})
-        init_mounts = [own, {"name": "data", "mountPath": _VOLUME, "readOnly": True}]
-        parts = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
-        own_data = ["${device}".join(map(shlex.quote, parts))]
-    if files.command:
-        options += ["--", "cluster-script", "/etc/comlad", *files.command]
-    return {
-        "job": f"comlad-{name}",
-        "program": "comlad-byzantine" if attacks else "comlad-device",
-        "config_map": "comlad-experiment" if attacks else "comlad-code",
-        "count": str(len(ids)),
-        "ids": " ".join(map(str, ids)),
-        "own_data": own_data,
-        "options": _yaml(options),
-        "init_mounts": _yaml(init_mounts),
-        "mounts": _yaml(mounts),
-        "volumes": _yaml(volumes),
-    }
-
-
-def _yaml(items: Sequence[object]) -> list[str]:
-    return [json.dumps(item) for item in items]  # JSON is valid YAML
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:

@@ -1,13 +1,13 @@
 # A volume for large files and the devices' local data, and a pod for uploading them:
 #
-#     kubectl -n @namespace cp DIRECTORY/. comlad-upload:/data
+#     kubectl -n {{ namespace | tojson }} cp DIRECTORY/. comlad-upload:/data
 #
 # This file is not listed in kustomization.yaml, so deleting a run keeps the data.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: comlad-data
-  namespace: @namespace
+  namespace: {{ namespace | tojson }}
 spec:
   accessModes: [ReadWriteMany]  # ReadWriteOnce is enough on a single node, as with kind
   resources:
@@ -18,7 +18,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: comlad-upload
-  namespace: @namespace
+  namespace: {{ namespace | tojson }}
 spec:
   automountServiceAccountToken: false
   terminationGracePeriodSeconds: 0
@@ -31,7 +31,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: upload
-      image: @image
+      image: {{ image | tojson }}
       imagePullPolicy: IfNotPresent
       command: [sleep, infinity]
       securityContext:

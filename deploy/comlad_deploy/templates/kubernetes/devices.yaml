@@ -1,12 +1,19 @@
-# One pod per device, running @program.
+{% for name, ids in jobs.items() %}
+{# Only attackers get the experiment's seed and data, which omniscient attacks need. #}
+{% set attacks = name == "byzantine" %}
+{% set program = "comlad-byzantine" if attacks else "comlad-device" %}
+{% if not loop.first %}
+---
+{% endif %}
+# One pod per device, running {{ program }}.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: @job
+  name: comlad-{{ name }}
 spec:
   completionMode: Indexed
-  completions: @count
-  parallelism: @count  # all at once, because the run starts when every device has connected
+  completions: {{ ids | length }}
+  parallelism: {{ ids | length }}  # all at once, because the run starts when every device has connected
   backoffLimitPerIndex: 20
   podFailurePolicy:
     rules:
@@ -50,19 +57,21 @@ spec:
       # this init container mounts it. The device container gets a copy of its own key and data.
       initContainers:
         - name: key
-          image: @image
+          image: {{ image | tojson }}
           imagePullPolicy: IfNotPresent
           command: [sh, -euc]
           args:
             - |
               umask 077
-              set -- @ids
+              set -- {{ ids | join(" ") }}
               shift "$JOB_COMPLETION_INDEX"
               device=$1
               cp "/all/ca.pem" /keys/ca.pem
               cp "/all/device-$device.cert.pem" /keys/cert.pem
               cp "/all/device-$device.key.pem" /keys/key.pem
-              cp -R @own_data /own/
+              {% if data %}
+              cp -R {{ own_entry }} /own/
+              {% endif %}
           resources:
             requests:
               cpu: 10m
@@ -81,18 +90,36 @@ spec:
               readOnly: true
             - name: key
               mountPath: /keys
-            - @init_mounts
+            {% if data %}
+            - name: own
+              mountPath: /own
+            - name: data
+              mountPath: /data
+              readOnly: true
+            {% endif %}
       containers:
         - name: device
-          image: @image
+          image: {{ image | tojson }}
           imagePullPolicy: IfNotPresent
-          command: [@program]
+          command: [{{ program }}]
           args:
             - --server=comlad-server:5757
             - --keys=/keys       # the certificate contains the device ID
             - --code=/etc/comlad
             - --log-format=json
-            - @options
+            {% if attacks %}
+            - --experiment=/etc/comlad/experiment.toml
+            {% endif %}
+            {# A script reads its data itself. #}
+            {% if data and not script %}
+            - {{ ("--data=/own/" ~ data) | tojson }}
+            {% endif %}
+            {% if data and has_privacy and not attacks %}
+            - --simulate-privacy
+            {% endif %}
+            {% for word in ["--", "cluster-script", "/etc/comlad"] + script if script %}
+            - {{ word | tojson }}
+            {% endfor %}
           env:
             - name: XDG_STATE_HOME  # the local optimizer's state; it is lost with the pod
               value: /state
@@ -101,10 +128,10 @@ spec:
           resources:
             requests:
               cpu: 50m
-              memory: @device_request
+              memory: {{ "512Mi" if uses_torch else "96Mi" }}
             limits:
               cpu: "1"
-              memory: @device_limit
+              memory: {{ "1Gi" if uses_torch else "256Mi" }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -121,11 +148,21 @@ spec:
               mountPath: /state
             - name: tmp
               mountPath: /tmp
-            - @mounts
+            {% for path in on_volume if attacks %}
+            - name: data
+              mountPath: {{ ("/data/" ~ path) | tojson }}
+              subPath: {{ path | tojson }}
+              readOnly: true
+            {% endfor %}
+            {% if data %}
+            - name: own
+              mountPath: /own
+              readOnly: true
+            {% endif %}
       volumes:
         - name: files
           configMap:
-            name: @config_map
+            name: {{ "comlad-experiment" if attacks else "comlad-code" }}
         - name: tmp
           emptyDir:
             sizeLimit: 16Mi
@@ -133,10 +170,20 @@ spec:
           emptyDir: {}
         - name: all-keys
           secret:
-            secretName: @job
+            secretName: comlad-{{ name }}
             defaultMode: 0440
         - name: key
           emptyDir:
             medium: Memory
             sizeLimit: 1Mi
-        - @volumes
+        {% if data or (attacks and on_volume) %}
+        - name: data
+          persistentVolumeClaim:
+            claimName: comlad-data
+            readOnly: true
+        {% endif %}
+        {% if data %}
+        - name: own
+          emptyDir: {}
+        {% endif %}
+{% endfor %}

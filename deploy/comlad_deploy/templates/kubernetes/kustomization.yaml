@@ -1,7 +1,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
-namespace: @namespace
+namespace: {{ namespace | tojson }}
 
 # namespace.yaml is omitted, so that deleting a run does not delete the Secrets.
 resources:
@@ -11,9 +11,9 @@ resources:
 
 configMapGenerator:
   - name: comlad-experiment  # for the server and Byzantine devices
-    files: @files
+    files: {{ files | tojson }}
   - name: comlad-code        # for honest devices
-    files: @code
+    files: {{ code | tojson }}
 
 labels:
   - pairs:

@@ -4,7 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: comlad-server
-  namespace: @namespace
+  namespace: {{ namespace | tojson }}
 spec:
   selector:
     matchLabels:

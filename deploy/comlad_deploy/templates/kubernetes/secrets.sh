@@ -12,7 +12,7 @@ secret() {
   name=$1
   shift
   echo ---
-  kubectl create secret generic "$name" --namespace @namespace --dry-run=client --output yaml "$@@"
+  kubectl create secret generic "$name" --namespace {{ namespace | tojson }} --dry-run=client --output yaml "$@"
 }
 
 devices() { # NAME ID...
@@ -22,12 +22,14 @@ devices() { # NAME ID...
   set -- "--from-file=ca.pem=$keys/ca.pem"
   for device in $ids; do
     for file in cert.pem key.pem; do
-      set -- "$@@" "--from-file=device-$device.$file=$keys/device-$device/$file"
+      set -- "$@" "--from-file=device-$device.$file=$keys/device-$device/$file"
     done
   done
-  secret "$name" "$@@"
+  secret "$name" "$@"
 }
 
 secret comlad-server "--from-file=$keys/server"
 secret comlad-watcher "--from-file=$keys/watcher"
-@secrets
+{% for name, ids in jobs.items() %}
+devices comlad-{{ name }} {{ ids | join(" ") }}
+{% endfor %}

@@ -50,7 +50,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: server
-          image: @image
+          image: {{ image | tojson }}
           imagePullPolicy: IfNotPresent
           command: [comlad-server]
           args:
@@ -92,10 +92,10 @@ spec:
           resources:
             requests:
               cpu: 500m
-              memory: @server_request
+              memory: {{ "1Gi" if uses_torch else "256Mi" }}
             limits:
               cpu: "2"
-              memory: @server_limit
+              memory: {{ "4Gi" if uses_torch else "1Gi" }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -115,7 +115,13 @@ spec:
               mountPath: /out
             - name: tmp
               mountPath: /tmp
-            - @mounts
+            {# Only the files that the experiment refers to, not the whole volume. #}
+            {% for path in on_volume %}
+            - name: data
+              mountPath: {{ ("/data/" ~ path) | tojson }}
+              subPath: {{ path | tojson }}
+              readOnly: true
+            {% endfor %}
       volumes:
         - name: experiment
           configMap:
@@ -134,7 +140,12 @@ spec:
         - name: out
           persistentVolumeClaim:
             claimName: comlad-results
-        - @volumes
+        {% if on_volume %}
+        - name: data
+          persistentVolumeClaim:
+            claimName: comlad-data
+            readOnly: true
+        {% endif %}
 ---
 # Not a volumeClaimTemplate: that volume would outlive the StatefulSet and keep old checkpoints.
 apiVersion: v1
