@@ -26,6 +26,8 @@ pytestmark = pytest.mark.integration
 
 ENVIRONMENT = {
     "PYTHONIOENCODING": "cp1252",  # the encoding of a pipe on many Windows systems
+    # Under make coverage, the measurement would import `signal` before sitecustomize.py runs.
+    "COVERAGE_PROCESS_CONFIG": "",
     **({} if sys.platform == "win32" else {"PYTHONPATH": str(Path(__file__).parent)}),
 }
 COMLAD = "-m", "comlad_lab.cli"
