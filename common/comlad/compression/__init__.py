@@ -9,11 +9,12 @@ from comlad.compression._chain import (
 )
 from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import Identity, Natural
-from comlad.compression._payload import Buffer, Payload
 from comlad.compression._protocol import (
+    Buffer,
     Compressor,
     Draws,
     HasErrorBounds,
+    Payload,
     Sparsifier,
     SupportsMask,
     compress_all,

@@ -10,13 +10,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import TWO_BYTE_TYPES, Identity
-from comlad.compression._payload import Buffer, Indices, Message, Payload
 from comlad.compression._protocol import (
+    Buffer,
     Compressor,
     Draws,
     HasErrorBounds,
+    Indices,
     Masks,
     MaskScope,
+    Message,
+    Payload,
     Preserved,
     Sparsifier,
     SupportsMask,

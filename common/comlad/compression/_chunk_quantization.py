@@ -8,8 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Payload, malformed, not_finite
-from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._protocol import Buffer, Draws, Payload, Preserved, malformed, not_finite
 from comlad.compression._quantizers import Quantizer, require_zero_padding
 from comlad.config import require
 from comlad.process.memory import recycled

@@ -14,8 +14,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Payload, malformed, not_finite
-from comlad.compression._protocol import Draws, Preserved
+from comlad.compression._protocol import Buffer, Draws, Payload, Preserved, malformed, not_finite
 from comlad.compression._quantizers import Quantizer, largest_magnitude, pack_codes, unpack_codes
 
 ValueType = Literal["float64", "float32", "float16", "bfloat16"]

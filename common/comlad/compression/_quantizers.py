@@ -14,8 +14,17 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression._payload import Buffer, Indices, Payload, malformed, not_finite, wrong_size
-from comlad.compression._protocol import Draws, Preserved, alpha_from_delta
+from comlad.compression._protocol import (
+    Buffer,
+    Draws,
+    Indices,
+    Payload,
+    Preserved,
+    alpha_from_delta,
+    malformed,
+    not_finite,
+    wrong_size,
+)
 from comlad.config import Validated, require
 
 # With more levels, a value would take more than 17 bits.

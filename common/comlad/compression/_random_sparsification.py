@@ -10,8 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._payload import Indices
-from comlad.compression._protocol import Draws, MaskScope, Preserved, alpha_from_delta
+from comlad.compression._protocol import Draws, Indices, MaskScope, Preserved, alpha_from_delta
 from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
 from comlad.rng import Stream, keyed_numbers, run_generator

@@ -14,7 +14,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from comlad.compression._payload import Indices
+from comlad.compression._protocol import Indices
 from comlad.errors import ErrorCode, MessageError
 
 

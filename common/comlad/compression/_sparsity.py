@@ -16,8 +16,20 @@ from numpy.typing import NDArray
 
 from comlad.compression._chunk_quantization import chunk_rows
 from comlad.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
-from comlad.compression._payload import Buffer, Indices, Message, Payload, check_indices, wrong_size
-from comlad.compression._protocol import Draws, Masks, MaskScope, Preserved, Sparsifier, is_batched
+from comlad.compression._protocol import (
+    Buffer,
+    Draws,
+    Indices,
+    Masks,
+    MaskScope,
+    Message,
+    Payload,
+    Preserved,
+    Sparsifier,
+    check_indices,
+    is_batched,
+    wrong_size,
+)
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import PositiveInt, Validated, require
 from comlad.errors import MessageError
