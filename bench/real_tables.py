@@ -16,11 +16,11 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 import comlad
+from comlad_deploy.templates import JINJA
 from comlad_lab.split import split_data
 
 LOGISTIC, SOFTMAX, RIDGE = "logistic-regression", "softmax-regression", "ridge-regression"
 SEEDS, HONEST, MAX_GAP = 5, 5, 0.03
-_TEMPLATE = Path(__file__).with_suffix(".md.in")
 
 # The label and the problem of each dataset, by R package and name.
 TABLES = {
@@ -102,34 +102,9 @@ def _read(name: str, label: str) -> Any:
 def page(runs: Any) -> str:
     """Render the rows of results.csv as a Markdown page."""
     runs = runs.assign(gap=runs["comlad"] - runs["scikit-learn"])
-    lines, warnings = [], []
-    for (name, rows, kind), own in runs.groupby(["table", "rows", "kind"], sort=False):
-        cells = [name, f"{rows:,}", "R²" if kind == RIDGE else "accuracy"]
-        cells.append(f"{own['scikit-learn'].mean():.3f}")
-        for _, gaps in own.groupby("setting", sort=False).gap:
-            cells.append(f"{gaps.mean():+z.3f} ± {gaps.sem():.3f}".replace("-", "−"))
-        lines.append(f"| {' | '.join(cells)} |")
-        if len(printed := own.warning.dropna()):
-            warnings.append(f"- {name}, {len(printed)} of {len(own)} runs: `{printed.iloc[0]}`")
-    means, below = runs.groupby(["table", "setting"]).gap.mean(), runs[runs.gap < -MAX_GAP]
-    return _TEMPLATE.read_text("utf-8").format(
-        honest=HONEST,
-        seeds=SEEDS,
-        max_gap=MAX_GAP,
-        experiment=EXPERIMENT,
-        table="\n".join(lines),
-        warned="\n".join(warnings),
-        means=len(means),
-        close_means=sum(means >= -MAX_GAP),
-        worst_mean=-means.min(),
-        runs=len(runs),
-        above=sum(runs.gap > MAX_GAP),
-        below=len(below),
-        worst_run=-runs.gap.min(),
-        non_iid=sum(below.setting == "non-IID devices"),
-        silent=sum(below.warning.isna()),
-        test_rows=below.rows.max() / 5,
-    )
+    template = JINJA.from_string(Path(__file__).with_suffix(".md.in").read_text("utf-8"))
+    settings = {"honest": HONEST, "seeds": SEEDS, "max_gap": MAX_GAP, "experiment": EXPERIMENT}
+    return template.render(settings, runs=runs)
 
 
 def main(out: Path) -> None:
