@@ -19,22 +19,7 @@ _STUDIES: Mapping[str, Sequence[str]] = {
     "dm21": ["dm21", *(f"dm21-{x}" for x in ("batches", "rates", "linear", "variance", "redrawn"))],
 }
 FIGURES = (*_THEORY, *_STUDIES)
-
-_HEAD = """# Reproduction of two papers
-
-`comlad reproduce` redraws the figures of [LAD](https://arxiv.org/abs/2603.28780) and checks the
-paper's claims about them. In a similar setting, it also checks the claims about Byz-DM21 and
-Byz-VR-DM21 from [their paper](https://arxiv.org/abs/2603.15144).
-
-The seed determines the data, the Byzantine devices and all other randomness. Methods are compared
-seed by seed, and **a claim holds if the mean over the seeds meets its criterion**. Each mean comes
-with its standard error and the number of individual seeds that meet the criterion. "Within error"
-marks a mean less than two standard errors from the limit, so different seeds could change the
-result. Where a paper gives no criterion, we state our own. Claims marked "ours" are in neither
-paper. `A / B` is the ratio of the final losses F(x_T), unless another quantity is named; a ratio
-below 1 means that A is better. The LAD paper states neither T nor the number of seeds, and the
-ranking of the methods changes with T, so the right-hand columns show each claim at earlier rounds.
-"""
+_INDEX = Path(__file__).with_name("reproduction.md.in")
 
 
 def reproduce(
@@ -79,7 +64,8 @@ def index_page(out: Path) -> str:
             held = re.findall(r"(?m)^(\d+ of \d+) claims hold", text) or ["–"]
             paper = "LAD" if name.startswith("fig") else "Byz-DM21"
             rows.append([paper, f"[{title}]({name}/{name}.md)", held[0]])
-    return f"{_HEAD}\n{Table(['paper', 'report', 'claims that hold'], rows, 2).to_markdown()}\n"
+    table = Table(["paper", "report", "claims that hold"], rows, 2).to_markdown()
+    return _INDEX.read_text("utf-8").format(table=table)
 
 
 def study_files(figure: str, is_extended: bool) -> list[Path]:
