@@ -121,7 +121,7 @@ coverage: $(VENV)/.dev
 reference: $(VENV)/.dev
 	$(BIN)/python docs/site/configuration.py
 	$(BIN)/python docs/site/compatibility.py > docs/reference/compatibility.md
-	$(BIN)/python docs/site/algorithms.py > docs/reference/algorithms.md
+	$(BIN)/python -m docs.site.algorithms > docs/reference/algorithms.md
 
 # One resolution for all platforms and Python versions. PyTorch and its dependencies are left out,
 # because its builds differ between platforms; TORCH above selects its version.

@@ -2,7 +2,6 @@
 
 import inspect
 import json
-import re
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from types import NoneType
@@ -24,8 +23,6 @@ _ON_DEVICES = PROBLEMS, CODINGS, ESTIMATORS, COMPRESSORS, ATTACKS
 _ON_SERVER = PREAGGREGATORS, AGGREGATORS, STEPS
 REGISTRIES: dict[str, Registry[Any]] = {x.family: x for x in (*_ON_DEVICES, *_ON_SERVER, PRESETS)}
 
-ARGS_HEADING = "\n\nArgs:\n"
-
 
 def list_components(family: str | None, *, as_json: bool) -> None:
     if family is not None and family not in (known := [*REGISTRIES, "profiles"]):
@@ -45,15 +42,6 @@ def list_components(family: str | None, *, as_json: bool) -> None:
             )
             package = "" if component["package"] == "comlad" else f"  [{component['package']}]"
             print(f"  {component['kind']}({parameters}){package}\n      {component['summary']}")
-
-
-def parameter_meanings(component: type[Any]) -> dict[str, str]:
-    """The description of each parameter, from the Args sections of a class and its bases."""
-    docs = [inspect.getdoc(base) or "" for base in reversed(component.__mro__)]
-    arguments = "\n".join(doc.partition(ARGS_HEADING)[2] for doc in docs)
-    entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
-    texts = {name: " ".join(text.split()) for name, text in entries}
-    return {field.name: texts[field.name] for field in fields(component) if field.name in texts}
 
 
 def _describe_family(registry: Registry[Any]) -> Iterator[dict[str, Any]]:

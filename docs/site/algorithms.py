@@ -1,6 +1,6 @@
 """Generate docs/reference/algorithms.md from the docstrings of the built-in components.
 
-python docs/site/algorithms.py > docs/reference/algorithms.md
+python -m docs.site.algorithms > docs/reference/algorithms.md
 """
 
 import inspect
@@ -12,10 +12,12 @@ from pathlib import Path
 from string import Template
 from typing import Any
 
+from docs.site.configuration import ARGS_HEADING, parameter_meanings
+
 from comlad.aggregation import RobustAggregator
 from comlad.compression import COMPRESSORS, HasErrorBounds
 from comlad.config import Registry
-from comlad_lab.listing import ARGS_HEADING, REGISTRIES, describe_component, parameter_meanings
+from comlad_lab.listing import REGISTRIES, describe_component
 from comlad_lab.tables import Table
 
 

@@ -31,9 +31,9 @@ from comlad.network._table import _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
 from comlad.problems._pretrained import Lora
 from comlad.steps._local_optimizers import _KINDS, Optimizer
-from comlad_lab.listing import parameter_meanings
 
 Schema = dict[str, Any]
+ARGS_HEADING = "\n\nArgs:\n"
 
 DIRECTORY = Path(__file__).parents[1] / "reference"
 
@@ -371,6 +371,15 @@ def files() -> dict[str, str]:
     """The contents of the generated files in docs/reference, by name."""
     text = json.dumps(schema(), indent=1, ensure_ascii=False) + "\n"
     return {"configuration.md": page(), "experiment.schema.json": text}
+
+
+def parameter_meanings(component: type[Any]) -> dict[str, str]:
+    """The description of each parameter, from the Args sections of a class and its bases."""
+    docs = [inspect.getdoc(base) or "" for base in reversed(component.__mro__)]
+    arguments = "\n".join(doc.partition(ARGS_HEADING)[2] for doc in docs)
+    entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
+    texts = {name: " ".join(text.split()) for name, text in entries}
+    return {field.name: texts[field.name] for field in fields(component) if field.name in texts}
 
 
 if __name__ == "__main__":

@@ -3,8 +3,9 @@ from pathlib import Path
 
 import pytest
 from docs.site import algorithms
+from docs.site.configuration import parameter_meanings
 
-from comlad_lab.listing import REGISTRIES, list_components, parameter_meanings
+from comlad_lab.listing import REGISTRIES, list_components
 
 ROOT = Path(__file__).parents[2]
 PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
