@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from comlad.config import require_packages
 from comlad.errors import ConfigError
 from comlad.runs import RunReader, reading
 
@@ -38,11 +39,9 @@ def load(*directories: str | Path) -> "DataFrame":
 
 def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
     """Build a DataFrame from rows; raises ConfigError if pandas is not installed."""
-    try:
-        from pandas import DataFrame
-    except ImportError as error:
-        message = "loading results requires pandas; run pip install pandas"
-        raise ConfigError(message, code="not-installed") from error
+    require_packages("loading results", "pandas")
+    from pandas import DataFrame
+
     return DataFrame(list(rows))
 
 

@@ -26,7 +26,7 @@ from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy.emulation import Emulator, emulate, summarize
-from comlad_deploy.scripts import ScriptFailures, script_environment
+from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
@@ -37,7 +37,6 @@ logger = logging.getLogger(__name__)
 _GRACE_S = 10.0  # between SIGTERM and SIGKILL
 _LAST_EXIT_S = 3.0  # the wait for devices after the server has exited, in case one has failed
 _PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
-_STDERR = 2  # where scripts print, because standard output is reserved for the results
 
 Watch = Callable[[dict[str, Any]], None]
 _Process = asyncio.subprocess.Process
@@ -171,7 +170,7 @@ class _Cluster:
         if device.script is not None:
             command += ["--", *(device.script.command or ())]
             variables = script_environment(device.script, *device.ids) | variables
-            output, directory = _STDERR, device.script.directory
+            output, directory = STDERR, device.script.directory
         try:
             process = await _start(command, output, directory, **variables)
         except OSError as error:

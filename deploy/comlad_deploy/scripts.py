@@ -1,15 +1,26 @@
-"""The environment of the training scripts that a run starts, and its response to their failure."""
+"""The training scripts of a run on one machine: their environment, start and failure."""
 
 import logging
 import os
+import subprocess
 import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from comlad.engine import Devices
-from comlad.experiment import Experiment
+from comlad.errors import RoundError
+from comlad.experiment import Experiment, Prepared
+from comlad.method import ScriptResult, ScriptUpdate
+from comlad.rng import device_key
+from comlad_device.script import ScriptError, ScriptProcess
 from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
+
+STDERR = 2  # where scripts print, because standard output is reserved for the results
+_JOIN_WARNING_S = 60.0
 
 
 def script_environment(devices: Devices, device: int) -> dict[str, str]:
@@ -47,3 +58,74 @@ class ScriptFailures:
         if is_new:
             logger.warning("%s; the run continues without this device", reason)
         return True
+
+
+@contextmanager
+def running_scripts(
+    prepared: Prepared, check_signals: Callable[[], None] = lambda: None, *, strict: bool = False
+) -> Iterator[None]:
+    """Start the script of each device, if the experiment has one, and end them all afterwards.
+
+    Raises ScriptError if a script fails before the first round or after the last; with `strict`,
+    also in between. `check_signals` is called while a script is awaited, and may end the run.
+    """
+    experiment, stage = prepared.experiment, prepared.method.local
+    if not isinstance(stage, ScriptUpdate):
+        yield
+        return
+    prepared.check_device_data()
+    failures, scripts = ScriptFailures(experiment, strict), list[_Script]()
+    with ExitStack() as stack:
+        for device in range(experiment.devices.count):
+            scripts.append(_Script(prepared, device, failures, check_signals))
+            stack.callback(scripts[-1].stop, "the run has stopped")
+        for device, script in enumerate(scripts):
+            with _naming(device):
+                script.join_options()
+                key = device_key(experiment.seed, device)
+                script.welcome(stage, device, key, experiment.rounds)
+        stage.scripts.update(enumerate(scripts))
+        yield
+        for device, script in enumerate(scripts):
+            with _naming(device):
+                if script.has_final_model:  # the others are stopped
+                    script.wait()
+
+
+@contextmanager
+def _naming(device: int) -> Iterator[None]:
+    try:
+        yield
+    except ScriptError as error:
+        raise ScriptError(f"device {device} failed: {error}") from error
+
+
+class _Script(ScriptProcess):
+    """A script whose failure is reported when a round needs its result."""
+
+    def __init__(
+        self, prepared: Prepared, device: int, failures: ScriptFailures, check: Callable[[], None]
+    ) -> None:
+        self._check, self._warn_at = check, time.monotonic() + _JOIN_WARNING_S
+        self._device, self._failures, devices = device, failures, prepared.experiment.devices
+        variables = script_environment(devices, device)
+        streams = {"stdin": subprocess.DEVNULL, "stdout": STDERR}
+        # In a new session, Ctrl-C reaches only the engine, which saves its results first.
+        place = {"cwd": devices.directory, "start_new_session": True}
+        super().__init__(devices.command or (), variables, **streams, **place)
+
+    def _still_waiting(self) -> None:
+        self._check()
+        if self._channel is None and time.monotonic() > self._warn_at:
+            self._warn_at = time.monotonic() + _JOIN_WARNING_S
+            logger.warning("still waiting for device %d to call comlad.join", self._device)
+
+    def result(self) -> ScriptResult:
+        result = super().result()
+        if self.failure.done():
+            reason = f"device {self._device} failed: {self.failure.result()}"
+            if self._failures.is_strict:  # a study repeats such a run instead of caching it
+                raise ScriptError(reason)
+            if not self._failures.tolerates(self._device, reason):
+                raise RoundError(reason, code="too-few-replies")
+        return result

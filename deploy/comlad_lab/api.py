@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation
-from comlad.config import invalid, require, unknown
+from comlad.config import invalid, require, require_packages, unknown
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
     changed_tables,
@@ -32,7 +32,7 @@ from comlad.experiment import (
 from comlad.process.threads import restoring_torch_threads
 from comlad.results import data_frame
 from comlad.runs import RunReader, check_steps, metrics_from_json
-from comlad_lab.commands import STUDY_PACKAGES, require_packages
+from comlad_lab.commands import STUDY_PACKAGES
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.listing import REGISTRIES
 from comlad_lab.progress import progress as shown_progress
@@ -172,7 +172,7 @@ def study(
         ConfigError: The study or an argument is invalid, or the `lab` extra is not installed.
         RoundError: Every run failed.
     """
-    require_packages(*STUDY_PACKAGES)
+    require_packages("a study", *STUDY_PACKAGES)
     from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
     source = _plain(study, False) if isinstance(study, Mapping) else find_study(Path(study))
@@ -223,7 +223,7 @@ class FinishedRun:
 
     def figure(self, *metrics: str) -> "StyledFigure":
         """Plot the given metrics (default: all) over the rounds."""
-        require_packages("matplotlib")
+        require_packages("a figure", "matplotlib")
         from comlad_lab.figures import COLORS, drawing
 
         names = metrics or [*self.metrics] or ["loss"]
@@ -239,7 +239,7 @@ class FinishedRun:
 
     def class_histogram(self) -> "StyledFigure":
         """Plot the class distribution of each device. The data must have class labels."""
-        require_packages("matplotlib")
+        require_packages("a figure", "matplotlib")
         return draw_histograms({"": self._classes})
 
     def __repr__(self) -> str:

@@ -8,13 +8,13 @@ from pkgutil import resolve_name
 from typing import Any
 
 import comlad
-from comlad.config import OptionParser
+from comlad.config import OptionParser, require_packages
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import configure_grpc
 from comlad.process.portability import escape_unencodable_output
 from comlad.process.signals import exit_in_time
-from comlad_lab.commands import COMMANDS, Command, require_packages
+from comlad_lab.commands import COMMANDS, Command
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _call(command: Command, options: dict[str, Any]) -> None:
-    require_packages(*command.packages)
+    require_packages(f"comlad {command.name}", *command.packages)
     if "set" in options:
         options["assignments"] = options.pop("set")
     output = resolve_name(command.function)(**options)

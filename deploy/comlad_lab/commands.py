@@ -3,13 +3,11 @@
 from argparse import ArgumentParser
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 from comlad.config import add_change_options
-from comlad.errors import ConfigError
 
 Option = Callable[[ArgumentParser], object]
 
@@ -51,14 +49,6 @@ def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
 
 def flag(name: str, help: str, dest: str | None = None, action: str = "store_true") -> Option:
     return lambda parser: parser.add_argument(name, help=help, dest=dest, action=action)
-
-
-def require_packages(*modules: str) -> None:
-    """Raise ConfigError unless these modules of the `lab` extra are installed."""
-    packages = {"sklearn": "scikit-learn"}
-    if missing := [packages.get(name, name) for name in modules if find_spec(name) is None]:
-        message = f"missing packages: {', '.join(missing)}; run pip install {' '.join(missing)}"
-        raise ConfigError(message, code="not-installed")
 
 
 STUDY_PACKAGES = ("matplotlib", "rich", "scipy")

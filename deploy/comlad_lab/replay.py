@@ -20,7 +20,7 @@ from comlad.runs import (
     reading,
 )
 from comlad.session import Simulation
-from comlad_lab.scripts import running_scripts
+from comlad_deploy.scripts import running_scripts
 
 _ATTACKER_MEMORY = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "

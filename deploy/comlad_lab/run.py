@@ -18,9 +18,9 @@ from comlad.experiment import Prepared, run_warnings, with_device_data
 from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_deploy.processes import Watch, run_processes
+from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.replay import attackers_have_state, with_recorded_data
-from comlad_lab.scripts import running_scripts
 from comlad_server.audit_files import write_audit
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
 from comlad_server.checkpoints import (

@@ -38,12 +38,7 @@ from comlad.aggregation._reweighting import (
     MaximumCorrentropy,
 )
 from comlad.aggregation._subsets import MDA, SMEA
-from comlad.aggregation._weighting import (
-    SAMPLE_COUNT,
-    Weighting,
-    check_tolerance,
-    is_sample_count,
-)
+from comlad.aggregation._weighting import SAMPLE_COUNT, Weighting, check_tolerance, is_sample_count
 from comlad.config import Registry
 
 __all__ = [

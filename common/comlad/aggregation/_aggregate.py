@@ -13,12 +13,7 @@ from comlad.aggregation._aggregation import Aggregation, non_finite_rows
 from comlad.aggregation._coordinate_wise import TrimmedMean
 from comlad.aggregation._copies import order_statistic, tolerated_count, total_weight
 from comlad.aggregation._protocol import Aggregator, Context
-from comlad.aggregation._weighting import (
-    SAMPLE_COUNT,
-    Weighting,
-    check_tolerance,
-    is_sample_count,
-)
+from comlad.aggregation._weighting import SAMPLE_COUNT, Weighting, check_tolerance, is_sample_count
 from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.tensors import to_array, to_type_of

@@ -7,6 +7,7 @@ from comlad.config._checks import (
     invalid,
     read_file,
     require,
+    require_packages,
     unreadable,
 )
 from comlad.config._fields import (
@@ -92,6 +93,7 @@ __all__ = [
     "referenced_files",
     "replaces_only",
     "require",
+    "require_packages",
     "source_digests",
     "split_address",
     "unknown",

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 
 from comlad.errors import ConfigError, ErrorCode
@@ -38,6 +39,14 @@ def require(
     """Raise the error of `invalid` unless the condition holds."""
     if not condition:
         raise invalid(key, value, requirement, hint, code=code)
+
+
+def require_packages(purpose: str, *modules: str, key: str = "") -> None:
+    """Raise ConfigError unless the optional modules that `purpose` needs are installed."""
+    packages = {"sklearn": "scikit-learn"}
+    if missing := [packages.get(name, name) for name in modules if find_spec(name) is None]:
+        message = f"{purpose} requires {', '.join(missing)}; run pip install {' '.join(missing)}"
+        raise ConfigError(message, key=key, code="not-installed")
 
 
 def unreadable(file: object, error: Exception) -> ConfigError:

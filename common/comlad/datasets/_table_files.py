@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from comlad.config import require_packages
 from comlad.datasets._samples import (
     MISSING_VALUES,
     Array,
@@ -140,11 +141,9 @@ class _Table:
 
     def _read_parquet(self) -> Array:
         """Read one column at a time; all but numeric and boolean ones are parsed as in a .csv."""
-        try:
-            from pyarrow import parquet, types
-        except ImportError as error:
-            problem = "Parquet files require pyarrow; run pip install pyarrow"
-            raise data_error(self.source, problem, "not-installed") from error
+        require_packages(f"reading {self.source}", "pyarrow", key="data")
+        from pyarrow import parquet, types
+
         numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
         with parquet.ParquetFile(self.source) as file:
             # pandas stores the index of a shuffled or filtered table as an extra column.

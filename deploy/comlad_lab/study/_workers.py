@@ -20,15 +20,15 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 from comlad.compression import HasErrorBounds
-from comlad.config import invalid
+from comlad.config import invalid, require_packages
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
 from comlad.experiment import Prepared, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.threads import usable_cores
 from comlad.session import Simulation
+from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.scripts import running_scripts
 from comlad_lab.study._fedbuff import read_variant, run_fedbuff
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_server.result_files import versions
@@ -213,11 +213,9 @@ def dask_cluster(address: str) -> Iterator[Submit]:
     scheme, _, scheduler = address.partition("://")
     if scheme != "dask" or ":" not in scheduler:
         raise invalid("--on", address, "must have the form dask://HOST:PORT")
-    try:
-        from distributed import Client
-    except ImportError as error:
-        message = "--on requires Dask; run pip install distributed"
-        raise ConfigError(message, key="--on", code="not-installed") from error
+    require_packages("--on", "distributed", key="--on")
+    from distributed import Client
+
     try:
         client = Client(f"tcp://{scheduler}", timeout="10s", set_as_default=False)
     except OSError as error:

@@ -8,13 +8,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from select import select
 from socket import socket
 from typing import Any, Literal
 
-from comlad.config import read_toml
+from comlad.config import read_toml, require_packages
 from comlad.errors import ConfigError
 from comlad.process.portability import require_posix
 from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading, site_metrics
@@ -170,9 +169,7 @@ def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
 
 def check_installed(kind: Kind, option: str) -> None:
     package = "tensorboardX" if kind == "tensorboard" else kind
-    if find_spec(package) is None:
-        message = f"{option} {kind} requires {package}; run pip install {package}"
-        raise ConfigError(message, key=option, code="not-installed")
+    require_packages(f"{option} {kind}", package, key=option)
 
 
 def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]:
