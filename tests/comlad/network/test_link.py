@@ -57,6 +57,14 @@ def test_agrees_with_counting_the_opportunities_of_a_trace(tmp_path: Path) -> No
         assert 0 <= 1000 * trace.finish(start / 1000, 1500 * packets) - expected <= 1
 
 
+def test_loses_the_opportunities_of_a_trace_during_an_outage(tmp_path: Path) -> None:
+    # One packet every 0.1 s; the outage removes those at 0.3 s and 0.4 s.
+    channel = Channel(trace_of(tmp_path, "100\n"), outages=(Outage(0.25, 0.2),))
+
+    assert channel.carried(0.05, 0.65) == 4 * 1500
+    assert 0.6 <= channel.departure(0.05, 4 * 1500) <= 0.601
+
+
 def test_lets_small_packets_share_an_opportunity(tmp_path: Path) -> None:
     channel, now, times = Channel(trace_of(tmp_path, "100\n200\n")), 0.05, []
 
