@@ -45,7 +45,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _call(command: Command, options: dict[str, Any]) -> None:
-    require_packages(f"comlad {command.name}", *command.packages)
+    require_packages(f"the command {command.name}", *command.packages)
     if "set" in options:
         options["assignments"] = options.pop("set")
     output = resolve_name(command.function)(**options)

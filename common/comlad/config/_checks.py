@@ -44,7 +44,9 @@ def require(
 def require_packages(purpose: str, *modules: str, key: str = "") -> None:
     """Raise ConfigError unless the optional modules that `purpose` needs are installed."""
     packages = {"sklearn": "scikit-learn"}
-    if missing := [packages.get(name, name) for name in modules if find_spec(name) is None]:
+    # A plain directory with a module's name, such as ./wandb, has a spec without an origin.
+    absent = (name for name in modules if not getattr(find_spec(name), "origin", None))
+    if missing := [packages.get(name, name) for name in absent]:
         message = f"{purpose} requires {', '.join(missing)}; run pip install {' '.join(missing)}"
         raise ConfigError(message, key=key, code="not-installed")
 

@@ -1,7 +1,9 @@
+from pathlib import Path
+
 import pytest
 from expected_errors import raises
 
-from comlad.config import error_context, require
+from comlad.config import error_context, require, require_packages
 
 
 def test_error_context_prefixes_the_message_and_the_key() -> None:
@@ -14,3 +16,15 @@ def test_error_context_prefixes_the_message_and_the_key() -> None:
 def test_error_context_leaves_other_errors_as_they_are() -> None:
     with pytest.raises(KeyError, match=r"^'load'$"), error_context("[coding]"):
         raise KeyError("load")
+
+
+def test_names_each_missing_package_even_if_a_directory_has_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "only_a_directory").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+
+    with raises("not-installed") as caught:
+        require_packages("plotting", "numpy", "only_a_directory", "no_such_module")
+
+    assert str(caught.value).endswith("run pip install only_a_directory no_such_module")
