@@ -51,7 +51,7 @@ down() {
     || echo "cluster-demo: ${compose[*]} down failed; see docker ps -a" >&2
 }
 
-"${compose[@]}" build keys || fail "the image build failed; check that PYTHON_IMAGE has Python 3.11 or newer and pip"
+"${compose[@]}" build keys || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
 down
 trap down EXIT
 if [[ -z ${PAGE_PORT-} ]] && (: </dev/tcp/127.0.0.1/8080) 2>/dev/null; then
