@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from comlad.engine import Cohort, Roster
+from comlad.rounds import Cohort, Roster
 from comlad.session import ArrivalSource, Network
 
 

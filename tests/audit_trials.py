@@ -23,11 +23,11 @@ from threadpoolctl import threadpool_limits
 
 import comlad
 from comlad.audit import Auditor, Case, Verdict, Verifier, rounds_alike
-from comlad.engine import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import rounding_bound
+from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad.session import Simulation
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_unlike_host"]

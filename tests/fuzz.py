@@ -27,10 +27,10 @@ from simulated_rounds import simulate
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression._float_types import ValueType
-from comlad.engine import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.method import Downlink
+from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, Inbox, ModelCopy, ReadyClaims, RoundDecoder, encode_ready

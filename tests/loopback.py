@@ -18,7 +18,6 @@ from expected_errors import raises
 from uvloop import new_event_loop
 
 from comlad.config import PeerIdentity, read_keys
-from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.experiment import (
     ExternalAttack,
@@ -28,6 +27,7 @@ from comlad.experiment import (
     read_experiment,
     secrets_of,
 )
+from comlad.rounds import process_groups
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
 from comlad_device._downloads import FinalModel

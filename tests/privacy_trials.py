@@ -12,9 +12,9 @@ from samples import dense
 
 from comlad.config import with_assignments
 from comlad.datasets import Data
-from comlad.engine import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Objective
+from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
 
 RECORDS, FEATURES = 40, 16
 # The best test of a release with µ = 1, at 5 % false alarms.

@@ -8,8 +8,8 @@ from samples import small
 
 from comlad.coding import Cyclic
 from comlad.compression import Payload
-from comlad.engine import Assignment, RoundPlan
 from comlad.experiment import Prepared
+from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount
 from comlad.wire import (
     Broadcast,

@@ -15,7 +15,10 @@ from comlad.aggregation import Context, Rows
 from comlad.attacks import Attack
 from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
-from comlad.engine import (
+from comlad.errors import ConfigError
+from comlad.experiment import Prepared, prepare, read_experiment, secrets_of
+from comlad.method import RoundAggregator
+from comlad.rounds import (
     Cohort,
     DeviceGroup,
     Outcome,
@@ -27,9 +30,6 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment, secrets_of
-from comlad.method import RoundAggregator
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox

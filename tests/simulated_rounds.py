@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from comlad.engine import Outcome, ServerState
+from comlad.rounds import Outcome, ServerState
 from comlad.session import Job, Simulation
 from comlad.session._simulated_devices import Observer
 

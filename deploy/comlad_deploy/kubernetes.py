@@ -14,11 +14,11 @@ import tomli_w
 
 from comlad.config import is_reference, read_toml, require, unreadable, write_ids
 from comlad.datasets import is_on_devices
-from comlad.engine import process_groups
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment_file, write_experiment
 from comlad.files import write_generated_file
 from comlad.problems import NeuralNetwork
+from comlad.rounds import process_groups
 from comlad_deploy.templates import JINJA, TEMPLATES
 
 logger = logging.getLogger(__name__)

@@ -19,11 +19,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import require, write_ids
-from comlad.engine import Devices, process_groups
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
 from comlad.files import write_file
 from comlad.process.portability import require_posix
+from comlad.rounds import Devices, process_groups
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment

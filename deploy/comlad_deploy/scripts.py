@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from comlad.engine import Devices
 from comlad.errors import RoundError
 from comlad.experiment import Experiment, Prepared
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.rng import device_key
+from comlad.rounds import Devices
 from comlad_device.script import ScriptError, ScriptProcess
 from comlad_server.side_process import process_environment
 

@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.datasets import Data
-from comlad.engine import byzantine_devices
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
+from comlad.rounds import byzantine_devices
 
 if TYPE_CHECKING:  # matplotlib is optional
     from comlad_lab.figures import StyledFigure

@@ -11,10 +11,10 @@ from typing import Any, Literal
 
 from threadpoolctl import threadpool_limits
 
-from comlad.engine import process_groups
 from comlad.errors import RoundError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, run_warnings, with_device_data
+from comlad.rounds import process_groups
 from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_deploy.processes import Watch, run_processes

@@ -22,7 +22,9 @@ from comlad.audit import (
     rounds_alike,
 )
 from comlad.config import error_context, require
-from comlad.engine import (
+from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
+from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
+from comlad.rounds import (
     Arithmetic,
     RoundPlan,
     ServerState,
@@ -30,8 +32,6 @@ from comlad.engine import (
     describe_build,
     plan_round,
 )
-from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
-from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
 from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
 from comlad.session import Replay, Session, Simulation
 from comlad_server.audit_files import (

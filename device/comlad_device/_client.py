@@ -18,7 +18,11 @@ from comlad.attacks import Attack
 from comlad.audit import CommittedStates, StateRequest, needs_commitments
 from comlad.config import write_ids
 from comlad.datasets import open_columns
-from comlad.engine import (
+from comlad.errors import ConfigError, MessageError, Status
+from comlad.experiment import HeldOutEvaluator
+from comlad.method import ScriptUpdate
+from comlad.privacy import NoisyGradients
+from comlad.rounds import (
     Arithmetic,
     Assignment,
     AttackOptions,
@@ -28,10 +32,6 @@ from comlad.engine import (
     StateHistory,
     device_messages,
 )
-from comlad.errors import ConfigError, MessageError, Status
-from comlad.experiment import HeldOutEvaluator
-from comlad.method import ScriptUpdate
-from comlad.privacy import NoisyGradients
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     PROCESS_KEY_BYTES,

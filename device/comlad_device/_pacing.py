@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from math import ceil
 
 from comlad.config import require
-from comlad.engine import Assignment
 from comlad.method import LocalUpdate
+from comlad.rounds import Assignment
 
 _Clock = Callable[[], float]
 

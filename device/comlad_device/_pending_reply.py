@@ -11,8 +11,8 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.compression import Payload
-from comlad.engine import Assignment
 from comlad.errors import MessageError
+from comlad.rounds import Assignment
 from comlad.wire import DECLINED, WORKING, reply_messages
 from comlad_device._rpc import TrainStream, TransferLog
 

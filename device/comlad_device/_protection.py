@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 from comlad.attacks import Attack
 from comlad.config import error_context
 from comlad.datasets import is_on_devices
-from comlad.engine import DeviceGroup
 from comlad.errors import ConfigError, MessageError
 from comlad.method import TaskBatch
 from comlad.privacy import NO_REPORTS, SIMULATED, check_delta, noisy_gradients, with_noise
 from comlad.problems import Arrays, Objective
+from comlad.rounds import DeviceGroup
 from comlad.wire import Welcome
 from comlad_device._ledger import Entry, Ledger
 

@@ -12,9 +12,9 @@ import grpc.aio
 import numpy as np
 from google.protobuf.message_factory import GetMessageClass
 
-from comlad.engine import Assignment, DeviceGroup
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
+from comlad.rounds import Assignment, DeviceGroup
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, decode_estimator_state, estimator_state_bound
 from comlad_device._diagnosis import is_error_page

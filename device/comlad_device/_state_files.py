@@ -17,11 +17,11 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.engine import DeviceState, DeviceStates, StateHistory
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.files import open_synced, replacing
 from comlad.process.portability import lock
+from comlad.rounds import DeviceState, DeviceStates, StateHistory
 from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from comlad.attacks import ATTACKS, Attack
 from comlad.config import error_context, load_references, parse_assignment, with_assignments
-from comlad.engine import AttackOptions, Secrets
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,
@@ -15,6 +14,7 @@ from comlad.experiment import (
     read_experiment_file,
     secrets_of,
 )
+from comlad.rounds import AttackOptions, Secrets
 from comlad_device.cli import device_parser, honest_client, run_program
 
 if TYPE_CHECKING:

@@ -23,13 +23,13 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from comlad.aggregation import PREAGGREGATORS, Aggregation
 from comlad.attacks import Schedule
-from comlad.engine import AttackOptions
 from comlad.experiment import ExternalAttack
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
 from comlad.network import PROFILES, Network, Outage
 from comlad.network._table import _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
 from comlad.problems._pretrained import Lora
+from comlad.rounds import AttackOptions
 from comlad.steps._local_optimizers import _KINDS, Optimizer
 
 Schema = dict[str, Any]

@@ -21,9 +21,9 @@ from comlad.audit import (
     has_negligible_tolerance,
     rounds_alike,
 )
-from comlad.engine import SILENCE_S, describe_build
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
+from comlad.rounds import SILENCE_S, describe_build
 from comlad.runs import ByteCount, Direction, Finding
 from comlad.session import ClosedRound
 from comlad.wire import (

@@ -8,10 +8,10 @@ from contextlib import suppress
 from itertools import islice
 
 from comlad.config import PeerIdentity
-from comlad.engine import Roster
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
 from comlad.method import ScriptUpdate
+from comlad.rounds import Roster
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb

@@ -3,8 +3,8 @@
 import math
 import time
 
-from comlad.engine import SHORTEST_DEADLINE_S, SILENCE_S
 from comlad.errors import RoundError
+from comlad.rounds import SHORTEST_DEADLINE_S, SILENCE_S
 from comlad.session import OpenRound
 from comlad_server._connections import Connections
 from comlad_server._recorder import Recorder

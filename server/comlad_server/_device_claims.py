@@ -9,9 +9,9 @@ from comlad.aggregation import Aggregation
 from comlad.coding import DecodableCoding
 from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
 from comlad.datasets import Scales
-from comlad.engine import Arithmetic, ArithmeticProbe, Roster
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
+from comlad.rounds import Arithmetic, ArithmeticProbe, Roster
 from comlad.runs import SiteReport, printable
 from comlad.wire import ReadyClaims
 from comlad_server._events import Event

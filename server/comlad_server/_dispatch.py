@@ -9,7 +9,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from comlad.engine import SILENCE_S, Roster
+from comlad.rounds import SILENCE_S, Roster
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Uploads

@@ -17,9 +17,9 @@ import math
 from dataclasses import dataclass
 from secrets import compare_digest
 
-from comlad.engine import COMPUTATION_FACTOR, SILENCE_S
 from comlad.errors import MessageError, Status
 from comlad.method import Method
+from comlad.rounds import COMPUTATION_FACTOR, SILENCE_S
 from comlad.session import OpenRound
 from comlad.wire import Broadcast, reply_bound
 from comlad_server._limits import ProgressTimer

@@ -4,8 +4,8 @@ import math
 from collections.abc import Collection, Hashable, Iterable
 from typing import NamedTuple
 
-from comlad.engine import Devices
 from comlad.errors import MessageError, Status
+from comlad.rounds import Devices
 
 # The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000

@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from comlad.engine import Devices
+from comlad.rounds import Devices
 from comlad.runs import Totals, readable_bytes, staleness_advice
 from comlad.session import ClosedRound
 from comlad_server._events import format_devices

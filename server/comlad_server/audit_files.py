@@ -22,13 +22,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.audit import Auditor, Case, SentReply, Verdict
-from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.files import replacing
 from comlad.method import Method
 from comlad.process.portability import sync_directory
 from comlad.rng import device_key
+from comlad.rounds import describe_build
 from comlad.runs import Finding, RoundRecord, Totals, reading
 
 AUDITS = "audits"

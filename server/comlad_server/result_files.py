@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 import tomli_w
 
-from comlad.engine import describe_build
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, Prepared, write_experiment
 from comlad.files import replacing, writing
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.process.portability import lock
+from comlad.rounds import describe_build
 from comlad.runs import RoundRecord
 from comlad.session import Session
 from comlad_server.audit_files import encode_record, last_link, remove_audits

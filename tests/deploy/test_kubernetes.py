@@ -21,9 +21,9 @@ from command_lines import commands_in, unknown_options
 from expected_errors import raises
 from simulated_rounds import simulate
 
-from comlad.engine import byzantine_devices
 from comlad.experiment import prepare, read_experiment_file
 from comlad.network import Network
+from comlad.rounds import byzantine_devices
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_lab.cli import main
 

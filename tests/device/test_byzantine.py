@@ -8,10 +8,10 @@ from expected_errors import raises
 from samples import tables
 
 from comlad.attacks import ALittleIsEnough, InnerProductManipulation, SignFlip
-from comlad.engine import byzantine_devices
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.rng import device_key
+from comlad.rounds import byzantine_devices
 from comlad_device._client import Client
 from comlad_device.byzantine import _client, _parser
 

@@ -8,9 +8,9 @@ import pytest
 from samples import first_plan, small
 
 from comlad.config import with_assignments
-from comlad.engine import device_messages
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment
+from comlad.rounds import device_messages
 from comlad_deploy.processes import _device_commands
 from comlad_device._pacing import Slowdown, within_budget
 

@@ -13,8 +13,8 @@ import pytest
 from expected_errors import raises
 from samples import exchanging, first_plan
 
-from comlad.engine import LastAccepted, device_messages
 from comlad.experiment import prepare, read_experiment
+from comlad.rounds import LastAccepted, device_messages
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
 

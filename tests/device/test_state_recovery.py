@@ -13,7 +13,9 @@ from reply_samples import messages_to, reply_to
 from samples import initial_state, small
 
 from comlad.attacks import Attack, Replay
-from comlad.engine import (
+from comlad.errors import ErrorCode, MessageError
+from comlad.estimators import StateVectors, fingerprint
+from comlad.rounds import (
     Assignment,
     DeviceGroup,
     DeviceState,
@@ -24,8 +26,6 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.errors import ErrorCode, MessageError
-from comlad.estimators import StateVectors, fingerprint
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     Broadcast,

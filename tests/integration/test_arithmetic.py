@@ -16,8 +16,8 @@ from cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
 from loopback import LoopbackServer, loopback_server
 from simulated_rounds import simulate
 
-from comlad.engine import Arithmetic, ArithmeticProbe
 from comlad.experiment import prepare, read_experiment, with_device_data
+from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad.runs import RunReader
 from comlad.wire import Welcome
 from comlad_lab.cli import main

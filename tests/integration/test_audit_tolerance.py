@@ -11,8 +11,8 @@ from loopback import loopback_server, run_on_loopback
 from parity import run_simulated
 
 from comlad.audit import Verifier
-from comlad.engine import Arithmetic
 from comlad.experiment import Prepared, prepare, read_experiment, run_warnings
+from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify

@@ -11,8 +11,8 @@ from cluster import PATIENCE_S, wait_until
 from loopback import loopback_server
 from simulated_rounds import simulate
 
-from comlad.engine import device_messages
 from comlad.experiment import prepare, read_experiment
+from comlad.rounds import device_messages
 from comlad.runs import model_sha256
 from comlad.wire import state_chunks
 from comlad_device import _client, _pending_reply, connection

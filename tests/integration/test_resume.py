@@ -28,8 +28,8 @@ from expected_errors import raises
 from loopback import loopback_server
 
 from comlad.config import write_ids
-from comlad.engine import process_groups
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import process_groups
 from comlad_lab.run import Engine, RunSettings, run_prepared
 from comlad_server.checkpoint_files import checkpoint_path, read_checkpoint
 

@@ -14,10 +14,10 @@ from parity import compare_engines
 from samples import close_with, initial_state
 
 from comlad.attacks import ATTACKS
-from comlad.engine import device_messages, plan_round
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._regression import SoftmaxObjective
+from comlad.rounds import device_messages, plan_round
 
 pytestmark = pytest.mark.integration
 

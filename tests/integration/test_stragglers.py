@@ -19,8 +19,8 @@ from simulated_rounds import simulate
 from stranger import Stranger, request
 
 from comlad.config import with_assignments
-from comlad.engine import device_messages
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import device_messages
 from comlad.runs import RoundRecord, RunReader, model_sha256
 from comlad_device import _client, _pending_reply
 from comlad_device._client import Client

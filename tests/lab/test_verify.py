@@ -11,9 +11,9 @@ from parity import run_simulated
 from samples import fresh_rng, small
 
 from comlad.audit import Rollback, Verdict, Verifier
-from comlad.engine import DeviceState, device_messages
 from comlad.errors import ComladError
 from comlad.experiment import prepare, read_experiment
+from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
 from comlad_lab.verify import VerificationError, verify
 

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.engine import Arithmetic, ArithmeticProbe
+from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad_server._device_claims import Fingerprints
 
 

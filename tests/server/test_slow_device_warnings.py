@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from comlad.engine import Devices
+from comlad.rounds import Devices
 from comlad.runs import Totals
 from comlad_server import _slow_devices
 from comlad_server._exchanges import Exchange, Progress

@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 from reply_samples import messages_to
 
-from comlad.engine import RoundPlan
 from comlad.method import Downlink, SentModel
+from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, encode_checkpoints

@@ -1,6 +1,6 @@
 """Audits: the server recomputes random replies, and bans devices whose replies are wrong.
 
-The `Auditor` is a round hook. After each round, the engine's driver completes its pending audit:
+The `Auditor` is a round hook. After each round, the driver completes its pending audit:
 
     audit = auditor.audit
     while not audit.is_complete:

@@ -19,11 +19,11 @@ from comlad.audit._commitments import EMPTY_DIGEST, Case, RawReplies, SentReply,
 from comlad.audit._settings import Audit, Draw, needs_commitments
 from comlad.audit._verifier import Verdict, Verifier
 from comlad.compression import Buffer
-from comlad.engine import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method, model_checksum
 from comlad.rng import Purpose, Stream, device_generator, restart, run_generator
+from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.runs import AuditRecord, Finding
 
 

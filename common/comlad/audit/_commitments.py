@@ -18,7 +18,10 @@ from numpy.typing import NDArray
 from comlad.audit._settings import COMMITMENT_BYTES
 from comlad.coding import Coding
 from comlad.compression import Buffer
-from comlad.engine import (
+from comlad.errors import MessageError, Status
+from comlad.estimators import Estimator, StateVectors
+from comlad.problems import Arrays
+from comlad.rounds import (
     NO_STATE,
     Assignment,
     Cohort,
@@ -28,9 +31,6 @@ from comlad.engine import (
     RoundPlan,
     array_digest,
 )
-from comlad.errors import MessageError, Status
-from comlad.estimators import Estimator, StateVectors
-from comlad.problems import Arrays
 
 EMPTY_DIGEST = sha256().digest()
 # The states before and after two replies. The audit of a round ends before the next round closes.

@@ -36,9 +36,9 @@ from comlad.compression import (
     TopK,
     chain_stages,
 )
-from comlad.engine import Arithmetic
 from comlad.estimators import ESTIMATORS, Vector
 from comlad.method import Method
+from comlad.rounds import Arithmetic
 from comlad.steps import Sgd
 
 # The lower and the upper end for each coordinate, float64, shape (2, k).

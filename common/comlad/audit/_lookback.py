@@ -14,7 +14,7 @@ from statistics import median
 from comlad.audit._auditor import Auditor
 from comlad.audit._comparison import rounds_alike
 from comlad.audit._rollback import HonestStates, Rollback
-from comlad.engine import Arithmetic, HookState, RoundHook, ServerState, describe_build
+from comlad.rounds import Arithmetic, HookState, RoundHook, ServerState, describe_build
 
 
 class Lookback(RoundHook):

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from comlad.engine import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState
+from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState
 
 _DECAY = 0.9
 # Smaller scores become 0, so that devices get their own subsets back 44 rounds after one miss.

@@ -23,7 +23,9 @@ from numpy.typing import NDArray
 
 from comlad.audit._auditor import Auditor
 from comlad.compression import Buffer
-from comlad.engine import (
+from comlad.estimators import StateVectors, Vector
+from comlad.rng import device_key
+from comlad.rounds import (
     Assignment,
     Cohort,
     DeviceGroup,
@@ -35,8 +37,6 @@ from comlad.engine import (
     plan_round,
     run_devices,
 )
-from comlad.estimators import StateVectors, Vector
-from comlad.rng import device_key
 from comlad.runs import RollbackRecord
 
 _STEP = "step/"

@@ -22,11 +22,11 @@ from comlad.audit._commitments import Case, SentReply, private_state, state_dige
 from comlad.audit._comparison import could_give, dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
-from comlad.engine import DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method
 from comlad.rng import Stream, device_key, run_generator
+from comlad.rounds import DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
 # differ, along `_DIRECTIONS` directions and their opposites. It allows `_MARGIN` times the effect.

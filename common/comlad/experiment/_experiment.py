@@ -12,7 +12,6 @@ from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
-from comlad.engine import AttackOptions, Devices, byzantine_devices
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility
@@ -21,6 +20,7 @@ from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import External, Problem, Trigger
 from comlad.rng import Stream, run_generator
+from comlad.rounds import AttackOptions, Devices, byzantine_devices
 from comlad.runs import Evaluation
 from comlad.steps import Step
 

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from comlad.engine import HookState, Roster, RoundHook, ServerState
 from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
 from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective
+from comlad.rounds import HookState, Roster, RoundHook, ServerState
 from comlad.runs import Totals
 
 Saved = Mapping[str, HookState]  # by the name of the hook

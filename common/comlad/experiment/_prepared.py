@@ -9,7 +9,6 @@ import numpy as np
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
 from comlad.datasets import select_subsets, weights_by_samples
-from comlad.engine import DeviceGroup, Roster, RoundHook, ServerState, device_group
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
@@ -32,6 +31,7 @@ from comlad.method import (
 from comlad.network import Fleet
 from comlad.problems import Arrays, Objective, ScaledObjective
 from comlad.rng import Stream, run_generator
+from comlad.rounds import DeviceGroup, Roster, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 

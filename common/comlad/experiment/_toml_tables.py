@@ -29,7 +29,6 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
-from comlad.engine import AttackOptions, Devices
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
@@ -38,6 +37,7 @@ from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import PROBLEMS, Pretrained
+from comlad.rounds import AttackOptions, Devices
 from comlad.runs import Evaluation
 from comlad.steps import STEPS
 

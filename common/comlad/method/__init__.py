@@ -2,7 +2,7 @@
 
     downlink → local update → estimator → compressor → aggregator → server optimizer
 
-The engine calls the stages and never asks which implementation it has. To add one, write a class
+A round calls the stages and never asks which implementation it has. To add one, write a class
 in the stage's module and select it in `device_method` or `round_aggregator`. New settings go into
 the stage's table, and into `comlad.wire.Welcome` if it runs on devices.
 """

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 
 from comlad.aggregation import trimmed_averages
 from comlad.config import PositiveInt, Validated, require
-from comlad.engine import RoundPlan, ServerState
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import Data, Objective, Problem, Trigger
 from comlad.rng import Stream, run_generator
+from comlad.rounds import RoundPlan, ServerState
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
 Metrics = Mapping[str, float | None]

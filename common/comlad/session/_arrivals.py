@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from itertools import repeat
 from typing import Any
 
-from comlad.engine import Cohort, Roster
 from comlad.errors import RoundError
+from comlad.rounds import Cohort, Roster
 from comlad.runs import Direction, Participation
 from comlad.session._rounds import OpenRound
 from comlad.session._simulated_devices import SimulatedDevices

@@ -10,7 +10,10 @@ from itertools import chain
 from math import inf
 from typing import Any
 
-from comlad.engine import (
+from comlad.errors import RoundError
+from comlad.method import Local
+from comlad.network import Exchange, Fleet, Timeline
+from comlad.rounds import (
     COMPUTATION_FACTOR,
     SHORTEST_DEADLINE_S,
     SILENCE_S,
@@ -18,9 +21,6 @@ from comlad.engine import (
     Roster,
     byzantine_devices,
 )
-from comlad.errors import RoundError
-from comlad.method import Local
-from comlad.network import Exchange, Fleet, Timeline
 from comlad.runs import Participation
 from comlad.session._arrivals import ArrivalSource, Network, Process
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from comlad.engine import Outcome, Replies, ServerState
+from comlad.rounds import Outcome, Replies, ServerState
 from comlad.runs import ByteCount, Participation, SiteEvaluation, SiteReport
 from comlad.wire import Broadcast, Inbox
 

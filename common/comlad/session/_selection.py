@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from comlad.engine import HookState, RoundPlan, ServerState
 from comlad.estimators import Vector
+from comlad.rounds import HookState, RoundPlan, ServerState
 from comlad.runs import SITE_PREFIX, Evaluation, Metrics, RollbackRecord, SiteEvaluation
 
 

@@ -16,7 +16,11 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from comlad.engine import (
+from comlad.errors import RoundError
+from comlad.estimators import Vector
+from comlad.method import Method
+from comlad.network import Fleet
+from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
     HookState,
@@ -28,10 +32,6 @@ from comlad.engine import (
     close_round,
     plan_round,
 )
-from comlad.errors import RoundError
-from comlad.estimators import Vector
-from comlad.method import Method
-from comlad.network import Fleet
 from comlad.runs import (
     Estimates,
     Evaluation,

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from comlad.audit import CommittedStates
 from comlad.compression import Payload
-from comlad.engine import (
+from comlad.rounds import (
     NO_STATE,
     Assignment,
     Cohort,

@@ -8,8 +8,8 @@ from dataclasses import replace
 from itertools import chain
 
 from comlad.audit import Auditor, CommittedStates
-from comlad.engine import process_groups
 from comlad.errors import RoundError
+from comlad.rounds import process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, Network, Process, Replay
 from comlad.session._clock import SimulatedClock

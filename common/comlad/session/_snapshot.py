@@ -8,7 +8,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.engine import (
+from comlad.errors import ConfigError
+from comlad.method import Method, SentModel
+from comlad.problems import NO_BUFFERS
+from comlad.rounds import (
     CachedUpdate,
     DeviceState,
     DeviceStates,
@@ -19,9 +22,6 @@ from comlad.engine import (
     UpdateCache,
     plan_round,
 )
-from comlad.errors import ConfigError
-from comlad.method import Method, SentModel
-from comlad.problems import NO_BUFFERS
 from comlad.runs import Totals
 
 _Arrays = Mapping[str, NDArray[Any]]

@@ -15,8 +15,8 @@ from typing import NamedTuple
 import numpy as np
 
 from comlad.compression import Buffer, encode_indices
-from comlad.engine import RoundPlan
 from comlad.method import MASK_KEY_BYTES, Downlink
+from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import as_field, chunk_bounds, encode_chunk, total_size, varint_sizes

@@ -8,8 +8,8 @@ import numpy as np
 
 from comlad.config import PeerIdentity
 from comlad.datasets import Scales
-from comlad.engine import Arithmetic
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
+from comlad.rounds import Arithmetic
 from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, parse, require_size, too_large

@@ -8,7 +8,6 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.compression import Payload, decode_indices, mask_for, mask_scope
-from comlad.engine import Assignment, LastAccepted, read_buffers
 from comlad.errors import MessageError
 from comlad.method import (
     MASK_KEY_BYTES,
@@ -22,6 +21,7 @@ from comlad.method import (
 from comlad.problems import NO_BUFFERS, Objective
 from comlad.process.memory import patched
 from comlad.rng import keyed_generator
+from comlad.rounds import Assignment, LastAccepted, read_buffers
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Assembly, Chunk, view_chunk

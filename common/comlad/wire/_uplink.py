@@ -14,9 +14,9 @@ from itertools import count, product
 from google.protobuf.message import DecodeError
 
 from comlad.compression import Buffer, Payload
-from comlad.engine import Assignment, Replies
 from comlad.errors import MessageError, Status, describe_exception
 from comlad.method import Method
+from comlad.rounds import Assignment, Replies
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import Chunk, StrayError, Uploads, not_open, view_chunk

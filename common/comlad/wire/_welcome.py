@@ -13,7 +13,14 @@ from comlad.coding import CODINGS, Coding, possible_subsets
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, exact_stages
 from comlad.config import Registry, load_announced_references, read_fields, without_directories
 from comlad.datasets import SCALE_KEYS, Encoding, described_encoding, is_on_devices, open_columns
-from comlad.engine import (
+from comlad.errors import ConfigError, MessageError
+from comlad.estimators import ESTIMATORS, Estimator
+from comlad.experiment import Prepared, Setup, check_compatibility
+from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
+from comlad.privacy import Privacy, with_noise
+from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Pretrained, Problem, Trigger
+from comlad.rng import Stream, device_key, run_key
+from comlad.rounds import (
     Arithmetic,
     ArithmeticProbe,
     AttackOptions,
@@ -22,13 +29,6 @@ from comlad.engine import (
     describe_build,
     device_group,
 )
-from comlad.errors import ConfigError, MessageError
-from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Prepared, Setup, check_compatibility
-from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
-from comlad.privacy import Privacy, with_noise
-from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Pretrained, Problem, Trigger
-from comlad.rng import Stream, device_key, run_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response

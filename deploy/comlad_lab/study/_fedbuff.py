@@ -18,7 +18,13 @@ from comlad.aggregation import Context, UsesTrustedDevice
 from comlad.coding import DecodableCoding
 from comlad.config import PositiveInt, Validated, error_context, invalid, read_fields
 from comlad.datasets import weights_by_samples
-from comlad.engine import (
+from comlad.errors import ConfigError
+from comlad.estimators import ESTIMATORS, Vector
+from comlad.experiment import Experiment, Prepared, read_experiment
+from comlad.method import Skipped
+from comlad.network import Exchange, Timeline
+from comlad.rng import Stream, run_generator
+from comlad.rounds import (
     DeviceState,
     ServerState,
     byzantine_devices,
@@ -28,12 +34,6 @@ from comlad.engine import (
     plan_round,
     with_cache_view,
 )
-from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, Vector
-from comlad.experiment import Experiment, Prepared, read_experiment
-from comlad.method import Skipped
-from comlad.network import Exchange, Timeline
-from comlad.rng import Stream, run_generator
 from comlad.runs import model_sha256
 from comlad.wire import Broadcast, reply_size
 from comlad_lab.study._run_result import RunResult

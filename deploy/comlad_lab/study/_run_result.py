@@ -22,11 +22,11 @@ from comlad.config import (
     without_directories,
 )
 from comlad.datasets import source_files
-from comlad.engine import Devices
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.files import write_file
 from comlad.problems import Pretrained
+from comlad.rounds import Devices
 from comlad.runs import (
     Bytes,
     Metrics,

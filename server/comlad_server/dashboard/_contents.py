@@ -12,8 +12,8 @@ from string import Template
 from typing import Any
 
 from comlad.config import read_fields
-from comlad.engine import Devices, byzantine_devices
 from comlad.files import write_file
+from comlad.rounds import Devices, byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
 _MEAN_ROUNDS = 10

@@ -20,8 +20,8 @@ from comlad.attacks import (
 )
 from comlad.attacks._optimal import aggregator_effect
 from comlad.config import read_fields
-from comlad.engine import device_messages
 from comlad.experiment import Prepared, read_experiment, write_experiment
+from comlad.rounds import device_messages
 from comlad.session import Simulation
 
 RAND_K = {"kind": "random-sparsification", "keep": 0.3}

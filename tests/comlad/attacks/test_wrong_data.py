@@ -10,7 +10,9 @@ from samples import custom_group, dense, first_plan, fresh_rng, initial_state, s
 
 from comlad.attacks import LabelFlip, PartialCorruption, WrongTask
 from comlad.compression import Payload
-from comlad.engine import (
+from comlad.experiment import Prepared
+from comlad.problems import Data, Objective, SoftmaxRegression
+from comlad.rounds import (
     DeviceStates,
     LastAccepted,
     ServerState,
@@ -18,8 +20,6 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.experiment import Prepared
-from comlad.problems import Data, Objective, SoftmaxRegression
 
 ROWS = np.array([[0.0, 1], [1, 0], [9, 9], [2, 2], [3, 1]])
 

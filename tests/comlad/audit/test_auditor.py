@@ -10,11 +10,11 @@ from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import Auditor, RoundAudit
-from comlad.engine import Cohort, Roster
-from comlad.engine._roster import Tally
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
+from comlad.rounds import Cohort, Roster
+from comlad.rounds._roster import Tally
 from comlad.runs import Finding, Participation, RoundRecord
 from comlad.session import Simulation
 

@@ -11,9 +11,9 @@ from parity import run_simulated
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import RoundAudit
-from comlad.engine import DeviceState, device_messages
 from comlad.estimators import LAST_MODEL
 from comlad.experiment import Prepared
+from comlad.rounds import DeviceState, device_messages
 from comlad.runs import Participation
 from comlad.session import Simulation
 from comlad_lab.verify import verify

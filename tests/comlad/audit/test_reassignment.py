@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from samples import fresh_rng, small
 
 from comlad.audit import Reassignment
-from comlad.engine import ServerState, plan_round
+from comlad.rounds import ServerState, plan_round
 
 Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
 

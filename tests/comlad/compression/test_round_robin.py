@@ -9,8 +9,8 @@ from samples import small
 from simulated_rounds import simulate
 
 from comlad.compression import RoundRobin
-from comlad.engine import device_group
 from comlad.rng import keyed_numbers
+from comlad.rounds import device_group
 
 
 @pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from samples import small
 
-from comlad.engine import byzantine_devices
+from comlad.rounds import byzantine_devices
 from comlad.session import Simulation
 
 FEDERATED = "coding.tasks='fixed'", "coding.load=1"

@@ -23,7 +23,6 @@ from comlad.compression import (
     TernGrad,
     TopK,
 )
-from comlad.engine import Devices
 from comlad.estimators import (
     ByzDashaPage,
     ByzDm21,
@@ -44,6 +43,7 @@ from comlad.experiment import (
 )
 from comlad.method import Downlink, Local, Sampling
 from comlad.problems import LinearRegression, SoftmaxRegression
+from comlad.rounds import Devices
 from comlad.steps import Adam, Sgd
 
 FILE = """

@@ -10,9 +10,9 @@ from samples import first_plan, fresh_rng, initial_state, replies_to, small, wit
 from simulated_rounds import simulate
 
 from comlad.aggregation import Aggregation, Context, Rows
-from comlad.engine import close_round, plan_round
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
+from comlad.rounds import close_round, plan_round
 from comlad.session import Simulation
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}

@@ -19,8 +19,8 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import Context
 from comlad.compression import Payload
-from comlad.engine import Assignment, Outcome, ServerState, byzantine_devices
 from comlad.experiment import Prepared
+from comlad.rounds import Assignment, Outcome, ServerState, byzantine_devices
 
 
 def all_payloads(prepared: Prepared) -> dict[int, Payload]:

@@ -18,9 +18,9 @@ from samples import (
 
 from comlad.aggregation import squared_distances_to
 from comlad.compression import Payload
-from comlad.engine import Outcome, ServerState
 from comlad.experiment import Prepared
 from comlad.method import _sparse
+from comlad.rounds import Outcome, ServerState
 
 
 def close(prepared: Prepared, payloads: dict[int, Payload]) -> Outcome:

@@ -11,8 +11,8 @@ import pytest
 from run_events import CLAIMED, round_event
 from samples import small
 
-from comlad.engine import Outcome, ServerState
 from comlad.experiment import Prepared, read_experiment
+from comlad.rounds import Outcome, ServerState
 from comlad.runs import RoundRecord, measure_replies
 from comlad.session import ClosedRound, Session
 

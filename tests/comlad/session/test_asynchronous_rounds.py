@@ -14,10 +14,10 @@ from arrival_samples import Timetable
 from feature_pairs import BASE, FEATURES
 
 from comlad.config import with_assignments
-from comlad.engine import Roster
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared, experiment_warnings, prepare, read_experiment
 from comlad.process.memory import spool_to, spooled
+from comlad.rounds import Roster
 from comlad.runs import Participation, RoundRecord, model_sha256
 from comlad.session import Simulation
 

@@ -8,8 +8,8 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.engine import ServerState
 from comlad.errors import ConfigError
+from comlad.rounds import ServerState
 from comlad.runs import Evaluation, SiteEvaluation
 from comlad.session._selection import Selection
 

@@ -7,9 +7,9 @@ import pytest
 from reply_samples import reply_to
 from samples import fresh_rng, small
 
-from comlad.engine import DeviceStates, device_messages, process_groups
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import DeviceStates, device_messages, process_groups
 from comlad.runs import RoundRecord
 from comlad.session import Session
 

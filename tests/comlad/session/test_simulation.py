@@ -8,9 +8,9 @@ import pytest
 from samples import tables
 
 from comlad.attacks import SignFlip
-from comlad.engine import Assignment, StateHistory, device_messages, process_groups
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
 from comlad.runs import Direction, Participation
 from comlad.session import ClosedRound, OpenRound, Session, Simulation
 from comlad.wire import (

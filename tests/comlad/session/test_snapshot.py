@@ -11,8 +11,8 @@ from expected_errors import raises
 from samples import name_of, small, tables
 
 from comlad.attacks import StatefulAttack
-from comlad.engine import DeviceState, LastAccepted, ServerState
 from comlad.experiment import Prepared, fixed_settings, read_experiment
+from comlad.rounds import DeviceState, LastAccepted, ServerState
 from comlad.runs import Participation
 from comlad.session import Session, Simulation, Snapshot
 

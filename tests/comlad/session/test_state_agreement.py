@@ -10,7 +10,9 @@ import pytest
 from samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
 from comlad.compression import Payload
-from comlad.engine import (
+from comlad.estimators import StateVectors
+from comlad.experiment import Prepared
+from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
     RoundPlan,
@@ -19,9 +21,7 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.engine._devices import draw_participants
-from comlad.estimators import StateVectors
-from comlad.experiment import Prepared
+from comlad.rounds._devices import draw_participants
 from comlad.runs import read_participation
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse

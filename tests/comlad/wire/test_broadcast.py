@@ -10,10 +10,10 @@ from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.compression import RandomSparsification
-from comlad.engine import Assignment, LastAccepted, RoundPlan
 from comlad.errors import MessageError
 from comlad.estimators import Ef21
 from comlad.method import Downlink
+from comlad.rounds import Assignment, LastAccepted, RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder

@@ -9,9 +9,9 @@ from reply_samples import chunked_reply_to, reply_to
 from samples import accepted_vectors, dense_payload, open_inbox, reject, rejections_of, small
 
 from comlad.compression import Payload
-from comlad.engine import RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared
+from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound

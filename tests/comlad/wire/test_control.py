@@ -8,8 +8,8 @@ from samples import first_plan, replies_to, small
 
 from comlad.config import PeerIdentity, parse_identity
 from comlad.datasets import Scales
-from comlad.engine import LastAccepted
 from comlad.errors import MessageError, Status
+from comlad.rounds import LastAccepted
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,

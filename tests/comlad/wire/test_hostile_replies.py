@@ -9,8 +9,8 @@ from reply_samples import reply_to
 from samples import GOOD, accepted_vectors, dense, open_inbox, reject, small, sparse_payload
 
 from comlad.compression import Payload
-from comlad.engine import RoundPlan
 from comlad.errors import Status
+from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
 

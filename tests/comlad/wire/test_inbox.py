@@ -23,10 +23,10 @@ from samples import (
 )
 
 from comlad.compression import Payload
-from comlad.engine import LastAccepted, RoundPlan
 from comlad.errors import Status
 from comlad.experiment import Prepared, prepare
 from comlad.problems import PROBLEMS
+from comlad.rounds import LastAccepted, RoundPlan
 from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound

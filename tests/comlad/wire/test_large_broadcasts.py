@@ -9,9 +9,9 @@ from expected_errors import raises
 from reply_samples import messages_to, round_to, sample_welcome
 from samples import fresh_rng
 
-from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.method import Downlink
+from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder, parse_response

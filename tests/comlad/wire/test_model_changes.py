@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
-from comlad.engine import Assignment, RoundPlan
 from comlad.errors import MessageError
 from comlad.method import Downlink
+from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, RoundDecoder

@@ -10,9 +10,9 @@ from reply_samples import round_to, welcome_to
 from samples import initial_state, small
 from simulated_rounds import simulate
 
-from comlad.engine import Assignment, ServerState, plan_round
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import Prepared
+from comlad.rounds import Assignment, ServerState, plan_round
 from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast, ModelCopy, RoundDecoder, parse_response

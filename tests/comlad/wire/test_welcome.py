@@ -10,13 +10,13 @@ from samples import dense, first_plan, payloads_for, small
 
 from comlad.attacks import ATTACKS
 from comlad.config import loaded_function
-from comlad.engine import DeviceGroup, Secrets, device_messages
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, secrets_of
 from comlad.method import Local
 from comlad.problems import FiniteSumObjective, LinearRegression, LogisticRegression
 from comlad.rng import device_key
+from comlad.rounds import DeviceGroup, Secrets, device_messages
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, encode_welcome
 

@@ -19,12 +19,12 @@ from comlad.audit import (
 from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
 from comlad.datasets import weights_by_samples
-from comlad.engine import Roster, ServerState
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import Method
 from comlad.problems import rounding_bound
+from comlad.rounds import Roster, ServerState
 from comlad.runs import Totals
 
 

@@ -17,7 +17,6 @@ from comlad.datasets import (
     read_test_samples,
     with_test_scales,
 )
-from comlad.engine import Secrets
 from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
@@ -25,6 +24,7 @@ from comlad.experiment._loaded import Feature
 from comlad.experiment._start import start_tables, with_scales_of
 from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective, Problem
+from comlad.rounds import Secrets
 
 
 class DeviceData(Feature):

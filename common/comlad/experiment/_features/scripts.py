@@ -7,10 +7,10 @@ from typing import Any
 from comlad.aggregation import SAMPLE_COUNT, is_sample_count
 from comlad.compression import Buffer
 from comlad.datasets import weights_by_samples
-from comlad.engine import Roster, RoundHook, ServerState
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
+from comlad.rounds import Roster, RoundHook, ServerState
 
 
 class TrainingScripts(Feature):

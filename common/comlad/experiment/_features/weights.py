@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from comlad.datasets import weights_by_samples
-from comlad.engine import Roster
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature, Loaded
+from comlad.rounds import Roster
 from comlad.runs import Totals
 
 

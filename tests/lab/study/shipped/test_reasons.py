@@ -8,14 +8,14 @@ from numpy.typing import NDArray
 from samples import context, permutation_of
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
-from comlad.engine import (
+from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import (
     RoundPlan,
     ServerState,
     byzantine_devices,
     device_messages,
     plan_round,
 )
-from comlad.experiment import Prepared, prepare, read_experiment
 from comlad_lab.study import read_study, study_file
 
 N = 100

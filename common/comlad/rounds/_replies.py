@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Buffer, Payload, mask_for, read_all
-from comlad.engine._cohort import Cohort
-from comlad.engine._hooks import RoundHook
-from comlad.engine._plan import RoundPlan
 from comlad.errors import MessageError, Status
 from comlad.method import Collector, Method, is_finite
 from comlad.process.memory import release, spooled
+from comlad.rounds._cohort import Cohort
+from comlad.rounds._hooks import RoundHook
+from comlad.rounds._plan import RoundPlan
 
 # A device id, and the bytes of its values and of its indices.
 Reply = tuple[int, Buffer, bytes]

@@ -11,15 +11,15 @@ import numpy as np
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
 from comlad.config import has_shortcut
-from comlad.engine._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
-from comlad.engine._devices import Secrets, draw_participants
-from comlad.engine._plan import Assignment, draw_tasks
-from comlad.engine._states import NO_STATE, DeviceStates
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
+from comlad.rounds._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
+from comlad.rounds._devices import Secrets, draw_participants
+from comlad.rounds._plan import Assignment, draw_tasks
+from comlad.rounds._states import NO_STATE, DeviceStates
 
 # An omniscient attack sees uncompressed vectors with "update", and the messages with "message".
 AttackTarget = Literal["update", "message"]

@@ -23,7 +23,10 @@ from simulated_rounds import simulate
 from comlad.attacks import ATTACKS, Attack, View
 from comlad.coding import Cyclic
 from comlad.compression import Identity, Payload
-from comlad.engine import (
+from comlad.errors import AttackError, ConfigError
+from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
+from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.rounds import (
     Assignment,
     DeviceGroup,
     DeviceStates,
@@ -34,9 +37,6 @@ from comlad.engine import (
     plan_round,
     states_after_round,
 )
-from comlad.errors import AttackError, ConfigError
-from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
-from comlad.experiment import Prepared, prepare, read_experiment
 
 IPM = ATTACKS.read({"kind": "ipm"})
 

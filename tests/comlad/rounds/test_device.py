@@ -22,7 +22,9 @@ from samples import (
 
 from comlad.attacks import SignFlip, View
 from comlad.compression import Draws, Identity, Payload
-from comlad.engine import (
+from comlad.errors import AttackError
+from comlad.experiment import Prepared
+from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
     ServerState,
@@ -30,8 +32,6 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.errors import AttackError
-from comlad.experiment import Prepared
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "small": {},

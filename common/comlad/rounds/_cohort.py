@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from comlad.engine._plan import RoundPlan
 from comlad.errors import ErrorCode
+from comlad.rounds._plan import RoundPlan
 
 
 class Cohort:

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.engine import Cohort, Roster
-from comlad.engine._roster import Tally, TooFew
 from comlad.errors import ErrorCode
+from comlad.rounds import Cohort, Roster
+from comlad.rounds._roster import Tally, TooFew
 
 
 def roster_of(*assignments: str, **changes: Any) -> Roster:

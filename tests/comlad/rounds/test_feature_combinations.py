@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.engine import (
+from comlad.experiment import Prepared, changed_tables
+from comlad.rounds import (
     DeviceStates,
     Replies,
     ServerState,
@@ -14,7 +15,6 @@ from comlad.engine import (
     device_messages,
     plan_round,
 )
-from comlad.experiment import Prepared, changed_tables
 from comlad.session import Simulation
 
 PLAIN: dict[str, Any] = {"coding": None, "compressor": None, "attack": None}

@@ -15,14 +15,14 @@ import numpy as np
 
 from comlad.aggregation import Context, aggregate_buffers
 from comlad.compression import Payload
-from comlad.engine._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
-from comlad.engine._replies import Replies
-from comlad.engine._roster import Tally, TooFew
-from comlad.engine._states import reconstruct
 from comlad.estimators import Vector, aggregates_messages
 from comlad.method import AggregatorInput, Skipped, is_finite
 from comlad.process.memory import spooled
 from comlad.rng import Stream, run_generator
+from comlad.rounds._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
+from comlad.rounds._replies import Replies
+from comlad.rounds._roster import Tally, TooFew
+from comlad.rounds._states import reconstruct
 
 
 @dataclass(frozen=True, slots=True)

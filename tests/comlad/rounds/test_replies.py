@@ -22,9 +22,9 @@ from samples import (
 )
 
 from comlad.compression import COMPRESSORS, Buffer, Payload
-from comlad.engine import Cohort, LastAccepted, Replies, RoundHook, ServerState, plan_round
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
+from comlad.rounds import Cohort, LastAccepted, Replies, RoundHook, ServerState, plan_round
 
 
 def first_replies(prepared: Prepared) -> Replies:
@@ -146,7 +146,7 @@ class TestBatches:
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad.engine._replies._BLOCK", block)
+        monkeypatch.setattr("comlad.rounds._replies._BLOCK", block)
         prepared = small("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)

@@ -1,4 +1,4 @@
-"""Buffers in the engine, with a model whose buffers are a running mean of its features."""
+"""Buffers in a round, with a model whose buffers are a running mean of its features."""
 
 from collections.abc import Sequence
 from copy import copy
@@ -12,12 +12,12 @@ from samples import small
 
 from comlad.attacks import View
 from comlad.compression import Payload
-from comlad.engine import ServerState
 from comlad.errors import MessageError
 from comlad.estimators import Vector
 from comlad.experiment import Prepared
 from comlad.problems._protocol import Indices
 from comlad.problems._regression import SoftmaxObjective
+from comlad.rounds import ServerState
 from comlad.runs import RoundRecord
 from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb

@@ -21,11 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Weighting
-from comlad.engine._cohort import Cohort
-from comlad.engine._devices import Devices, draw_participants
-from comlad.engine._plan import EMPTY_CACHE, UpdateCache
 from comlad.errors import ErrorCode
 from comlad.method import RoundAggregator
+from comlad.rounds._cohort import Cohort
+from comlad.rounds._devices import Devices, draw_participants
+from comlad.rounds._plan import EMPTY_CACHE, UpdateCache
 
 
 class Tally(NamedTuple):
@@ -142,7 +142,7 @@ class Roster:
     def wait_seconds(self, cohort: Cohort) -> float:
         """The time after its broadcast at which the round closes, unless more replies arrive.
 
-        It is infinite if the round must wait for more replies; the engine enforces the deadline.
+        It is infinite if the round must wait for more replies; the driver enforces the deadline.
         """
         counts = _Counts.of(cohort)
         # Otherwise fast attackers could close the round while they are too many for the aggregator.
@@ -166,7 +166,7 @@ class Roster:
         oldest, owing = cohort.round + 1 - self.devices.max_staleness, cohort.owing & cohort.missing
         self.busy = {i: sent for i in owing if (sent := cohort.round_of(i)) >= oldest}
         counts = _Counts.of(cohort)
-        # Otherwise the engine has enforced the quorum, which may differ when a run is replayed.
+        # Otherwise the driver has enforced the quorum, which may differ when a run is replayed.
         checks_quorum = self.may_skip(cohort) or not counts.accepted
         if checks_quorum and (too_few := self._below_quorum(counts)):
             return too_few

@@ -16,11 +16,11 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.compression import Draws, Payload, compress_all
-from comlad.engine._plan import Assignment
-from comlad.engine._states import NO_STATE, DeviceState, DeviceStates
 from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.rng import Purpose, device_generator, restarter
+from comlad.rounds._plan import Assignment
+from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None

@@ -22,12 +22,12 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import AGGREGATORS, Aggregation, Context, Mean
 from comlad.compression import Payload
-from comlad.engine import (
+from comlad.errors import ConfigError, RoundError
+from comlad.experiment import Prepared
+from comlad.rounds import (
     Outcome,
     ServerState,
 )
-from comlad.errors import ConfigError, RoundError
-from comlad.experiment import Prepared
 from comlad.session import Simulation
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"

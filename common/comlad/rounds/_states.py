@@ -15,8 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Payload
-from comlad.engine._plan import Assignment, LastAccepted, ServerState
-from comlad.engine._replies import Replies
 from comlad.estimators import (
     Estimator,
     ServerContext,
@@ -25,6 +23,8 @@ from comlad.estimators import (
     fingerprint,
 )
 from comlad.method import StateLayout
+from comlad.rounds._plan import Assignment, LastAccepted, ServerState
+from comlad.rounds._replies import Replies
 
 
 class DeviceState(NamedTuple):

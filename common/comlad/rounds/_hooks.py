@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 from numpy.typing import NDArray
 
 from comlad.compression import Buffer
-from comlad.engine._cohort import Cohort
-from comlad.engine._plan import RoundPlan, ServerState
 from comlad.estimators import Vector
+from comlad.rounds._cohort import Cohort
+from comlad.rounds._plan import RoundPlan, ServerState
 
 
 class HookState(NamedTuple):

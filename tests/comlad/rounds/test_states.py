@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.engine import (
+from comlad.estimators import Ef21, Plain, StateVectors, WorkerMomentum, fingerprint
+from comlad.method import StateLayout
+from comlad.rounds import (
     Assignment,
     DeviceState,
     DeviceStates,
@@ -16,8 +18,6 @@ from comlad.engine import (
     StateHistory,
     states_after_round,
 )
-from comlad.estimators import Ef21, Plain, StateVectors, WorkerMomentum, fingerprint
-from comlad.method import StateLayout
 
 DEVICES = (3, 1)
 NO_REPLY = LastAccepted()

@@ -7,13 +7,13 @@
     replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
     state, outcome = close_round(state, replies, roster.close(cohort))
 
-The engine knows the stages of a `Method`, the `Roster` and hooks, but not the experiment. Results
+A round knows the stages of a `Method`, the `Roster` and hooks, but not the experiment. Results
 are bit-identical regardless of the order in which replies arrive and of how devices are grouped
 into processes.
 """
 
-from comlad.engine._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
-from comlad.engine._attacker import (
+from comlad.rounds._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
+from comlad.rounds._attacker import (
     AttackOptions,
     AttackTarget,
     default_target,
@@ -22,9 +22,9 @@ from comlad.engine._attacker import (
     overheard,
     with_cache_view,
 )
-from comlad.engine._cohort import Cohort
-from comlad.engine._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
-from comlad.engine._devices import (
+from comlad.rounds._cohort import Cohort
+from comlad.rounds._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
+from comlad.rounds._devices import (
     COMPUTATION_FACTOR,
     SHORTEST_DEADLINE_S,
     SILENCE_S,
@@ -33,8 +33,8 @@ from comlad.engine._devices import (
     byzantine_devices,
     process_groups,
 )
-from comlad.engine._hooks import HookState, RoundHook
-from comlad.engine._plan import (
+from comlad.rounds._hooks import HookState, RoundHook
+from comlad.rounds._plan import (
     Assignment,
     CachedUpdate,
     LastAccepted,
@@ -43,10 +43,10 @@ from comlad.engine._plan import (
     UpdateCache,
     plan_round,
 )
-from comlad.engine._replies import Replies, read_buffers
-from comlad.engine._roster import Roster
-from comlad.engine._server import Outcome, close_round
-from comlad.engine._states import (
+from comlad.rounds._replies import Replies, read_buffers
+from comlad.rounds._roster import Roster
+from comlad.rounds._server import Outcome, close_round
+from comlad.rounds._states import (
     NO_STATE,
     DeviceState,
     DeviceStates,

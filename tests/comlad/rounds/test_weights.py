@@ -18,7 +18,6 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.engine import Outcome, ServerState, plan_round
 from comlad.errors import ErrorCode
 from comlad.experiment import (
     Prepared,
@@ -27,6 +26,7 @@ from comlad.experiment import (
     read_experiment,
     with_kept_tolerance,
 )
+from comlad.rounds import Outcome, ServerState, plan_round
 from comlad.session import Session
 
 SIZE = 40
