@@ -70,7 +70,7 @@ COMMANDS = (
         option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
         option("--rounds", "T", "rounds per method", type=int, default=300),
         option("--seed", "S", "random seed", type=int, default=0),
-        flag("--no-page", "do not serve the dashboard", "dashboard", "store_false"),
+        flag("--no-dashboard", "do not serve the dashboard", "dashboard", "store_false"),
         _JSON,
         packages=(*STUDY_PACKAGES, "sklearn"),
     ),
@@ -282,7 +282,7 @@ COMMANDS = (
         "summarize a finished run",
         "Summarize a run: its metrics, each device's traffic by layer, and missing, rejected and "
         "stray (late or duplicate) replies. Writes report.txt, report.json and a dashboard, "
-        "page.html.",
+        "dashboard.html.",
         _RUN,
         option("--out", "DIR", "output directory (default: the run's directory)", type=Path),
         option("--wait", "SECONDS", "time to wait for the run to end", type=float, default=0),
@@ -307,7 +307,7 @@ COMMANDS = (
         ),
     ),
     Command(
-        "page",
+        "dashboard",
         "comlad_lab.view.browser:show_runs",
         "show runs in the dashboard",
         "Serve a dashboard with all finished and ongoing runs under a directory, until Ctrl-C. On "

@@ -54,7 +54,7 @@ class RunSettings:
     resume_from: Path | None = None
     overwrite: bool = False
     keys: Path | None = None
-    dashboard: bool = False  # served on localhost; the "page" event contains its URL
+    dashboard: bool = False  # served on localhost; the "dashboard" event contains its URL
     strict: bool = False  # end the run if the training script of any device fails
     participation: Sequence[Participation] | None = None  # of the recorded run to replay
 
@@ -108,7 +108,9 @@ def _run_networked(
     options += [f"--resume-from={settings.resume_from}"] if settings.resume_from else []
     # A server on emulated links cannot be reached, so this process serves its dashboard.
     is_emulated, pages = prepared.experiment.network is not None, ExitStack()
-    options += [f"--page={_DASHBOARD_ADDRESS}"] if settings.dashboard and not is_emulated else []
+    options += (
+        [f"--dashboard={_DASHBOARD_ADDRESS}"] if settings.dashboard and not is_emulated else []
+    )
 
     def observe(event: dict[str, Any]) -> None:
         if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
@@ -231,9 +233,9 @@ def _has_large_states(prepared: Prepared) -> bool:
 
 
 def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
-    page = Dashboard(_DASHBOARD_ADDRESS)
-    stack.enter_context(page.served(directory))
-    watch({"event": "page", "url": page.url})
+    dashboard = Dashboard(_DASHBOARD_ADDRESS)
+    stack.enter_context(dashboard.served(directory))
+    watch({"event": "dashboard", "url": dashboard.url})
 
 
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:

@@ -68,7 +68,7 @@ def run_file(
 
             def watch(event: dict[str, Any]) -> None:
                 start_tracker()
-                if event["event"] == "page":
+                if event["event"] == "dashboard":
                     if not as_json:
                         print(f"dashboard: {event['url']}", flush=True)
                     open_browser(event["url"])

@@ -33,8 +33,8 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
     lines.append(f"  model     sha256 {summary['model_sha256']}")
     if directory is not None:
         lines.append(f"  results   {directory}")
-        if (page := directory / "page.html").exists():
-            lines.append(f"  dashboard {page}")
+        if (dashboard := directory / "dashboard.html").exists():
+            lines.append(f"  dashboard {dashboard}")
     return "\n".join(lines)
 
 

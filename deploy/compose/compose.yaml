@@ -4,7 +4,7 @@
 #   docker compose up                 trains, then writes a dashboard and tables to ./out
 #   docker compose down --volumes     deletes the run and the certificates
 #
-# The live dashboard is at http://localhost:8080. After the run, open ./out/run/page.html.
+# The live dashboard is at http://localhost:8080. After the run, open ./out/run/dashboard.html.
 # Add --profile metrics before `up` and `down` to run Grafana on http://127.0.0.1:3000 and
 # Prometheus on http://127.0.0.1:9090.
 #
@@ -78,12 +78,12 @@ services:
       ROUNDS: ${ROUNDS:-300}
       TABLE: ${TABLE:-5}
       METRICS: metrics:9464
-      PAGE: page:8080
-    ports: ["127.0.0.1:${PAGE_PORT:-8080}:8080"]
+      DASHBOARD: dashboard:8080
+    ports: ["127.0.0.1:${DASHBOARD_PORT:-8080}:8080"]
     # Separate networks hide the dashboard and the metrics from the devices, and keep their traffic
     # out of the byte counts. Docker publishes ports on the network whose name sorts first.
     networks:
-      browser: {aliases: [page]}
+      browser: {aliases: [dashboard]}
       default:
       metrics: {aliases: [metrics]}
     volumes:

@@ -38,7 +38,7 @@ echo "cluster-demo: Docker engine $answer, $("${compose[@]}" version --short)"
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
 number=1
 while [[ -e $OUT/earlier-$number ]]; do number=$((number + 1)); done
-for file in "$OUT"/{report.txt,report.json,page.html,run,comparison}; do
+for file in "$OUT"/{report.txt,report.json,dashboard.html,run,comparison}; do
   if [[ -e $file ]]; then
     mkdir -p "$OUT/earlier-$number"
     mv "$file" "$OUT/earlier-$number"
@@ -54,10 +54,10 @@ down() {
 "${compose[@]}" build keys || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
 down
 trap down EXIT
-if [[ -z ${PAGE_PORT-} ]] && (: </dev/tcp/127.0.0.1/8080) 2>/dev/null; then
-  export PAGE_PORT=0  # 8080 is in use
+if [[ -z ${DASHBOARD_PORT-} ]] && (: </dev/tcp/127.0.0.1/8080) 2>/dev/null; then
+  export DASHBOARD_PORT=0  # 8080 is in use
 fi
-[[ ${PAGE_PORT-} = 0 ]] || echo "cluster-demo: the dashboard is at http://localhost:${PAGE_PORT:-8080}"
+[[ ${DASHBOARD_PORT-} = 0 ]] || echo "cluster-demo: the dashboard is at http://localhost:${DASHBOARD_PORT:-8080}"
 timeout --foreground "${LIMIT:-600}" "${compose[@]}" up --no-build --no-color \
   || fail "the run did not finish within ${LIMIT:-600} seconds"
 
@@ -70,7 +70,7 @@ for container in $("${compose[@]}" ps -a -q); do
   fi
 done
 [[ $failed = 0 ]] || fail "a container failed"
-for file in page.html report.txt report.json run/{summary.json,page.html}; do
+for file in dashboard.html report.txt report.json run/{summary.json,dashboard.html}; do
   [[ -s $OUT/$file ]] || fail "$OUT/$file is missing"
 done
 echo
@@ -85,4 +85,4 @@ elif [[ -e $OUT/comparison/table.md ]]; then
   cat "$OUT/comparison/table.md"
   echo
 fi
-echo "cluster-demo: an in-process run gives the same model; the dashboard is in $OUT/page.html"
+echo "cluster-demo: an in-process run gives the same model; the dashboard is in $OUT/dashboard.html"

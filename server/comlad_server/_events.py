@@ -34,7 +34,7 @@ Observer = Callable[[Event], None]
 # The events that are printed on stdout as text.
 _TEXTS = {
     "listening": "listening on {address}",
-    "page": "dashboard on {url}",
+    "dashboard": "dashboard on {url}",
     "waiting": "still waiting for {devices}",
     "downloading": "waiting for {devices} to download the dataset: {mb:.2f} of {of_mb:.2f} MB sent",
     "delivering": "sending the final model to {devices}",

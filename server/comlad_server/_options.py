@@ -41,9 +41,9 @@ _HELP = {
     "--count-link": "count bytes at the network interfaces; requires Linux and interfaces that "
     "carry no other traffic",
     "--metrics HOST:PORT": "serve Prometheus metrics over HTTP at this address",
-    "--page HOST:PORT": "serve a dashboard of this run and of runs in sibling directories, and log "
-    "its URL; a copy is saved as page.html in --out",
-    "--page-public": "serve the dashboard without a token and without TLS",
+    "--dashboard HOST:PORT": "serve a dashboard of this run and of runs in sibling directories, and log "
+    "its URL; a copy is saved as dashboard.html in --out",
+    "--dashboard-public": "serve the dashboard without a token and without TLS",
     "--table SECONDS": "log a table of the devices at this interval and at the end",
     "--simulate-privacy": "derive the [privacy] noise from the seed; the run is then reproducible, "
     "but provides no privacy",
@@ -63,8 +63,8 @@ class ServerOptions:
     keys: Path | None = None
     insecure: bool = False
     metrics: str | None = None
-    page: str | None = None
-    page_public: bool = False
+    dashboard: str | None = None
+    dashboard_public: bool = False
     table_s: float | None = None
     keepalive_s: float = KEEPALIVE_S
     max_outage_s: float = MAX_OUTAGE_S
@@ -79,8 +79,10 @@ class ServerOptions:
         require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
         if self.stay_s is not None:
             require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")
-        if self.page_public and self.page is None:
-            raise ConfigError("--page-public requires --page", key="--page", code="missing")
+        if self.dashboard_public and self.dashboard is None:
+            raise ConfigError(
+                "--dashboard-public requires --dashboard", key="--dashboard", code="missing"
+            )
         if table_s is not None:
             require(0 < table_s < math.inf, "--table", table_s, "must be positive")
 

@@ -66,10 +66,14 @@ async def serve(
     Setting `stop` to a reason stops the run. A run that ends early raises RoundError.
     """
     transport = choose_transport(options.listen, options.keys, options.insecure)
-    # Wrong certificates or a wrong --page must fail before a large checkpoint is read.
+    # Wrong certificates or a wrong --dashboard must fail before a large checkpoint is read.
     credentials = None if options.keys is None else server_credentials(options.keys)
     peers = Peers(options.keys)
-    dashboard = Dashboard(options.page, options.keys, options.page_public) if options.page else None
+    dashboard = (
+        Dashboard(options.dashboard, options.keys, options.dashboard_public)
+        if options.dashboard
+        else None
+    )
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
     out, resumed, finished = options.out, None, None

@@ -30,7 +30,7 @@ FINAL_FILES = (
     "buffers.npy",
     "model.json",
     "model.safetensors",
-    "page.html",
+    "dashboard.html",
 )
 # The number of rounds that count towards the privacy budget.
 SENT_ROUNDS = "sent-rounds.txt"

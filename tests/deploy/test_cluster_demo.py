@@ -20,7 +20,7 @@ ROOT = Path(__file__).parent.parent.parent
 SETTINGS = {
     "COMPOSE_PROJECT_NAME": f"comlad-test-{os.getpid()}",
     "COMLAD_IMAGE": "comlad:test",
-    "PAGE_PORT": "0",
+    "DASHBOARD_PORT": "0",
 }
 
 # Enough for both kills to come before the last round, however fast the machine is.
@@ -120,7 +120,7 @@ def test_counts_every_layer_of_every_container(report: dict[str, Any]) -> None:
 def test_writes_files_with_the_owner_of_the_directory(demo: Path) -> None:
     owner = demo.stat().st_uid
 
-    assert (demo / "page.html").read_text().startswith("<!doctype html>")
+    assert (demo / "dashboard.html").read_text().startswith("<!doctype html>")
     assert "rejected" in (demo / "report.txt").read_text()
     assert all(path.stat().st_uid == owner for path in demo.rglob("*"))
 

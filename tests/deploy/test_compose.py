@@ -45,13 +45,13 @@ def test_has_a_service_for_each_device(count: int) -> None:
     assert services["server"]["command"] == ["cluster-server", str(count)]
 
 
-def test_only_this_host_can_open_the_page() -> None:
+def test_only_this_host_can_open_the_dashboard() -> None:
     compose = read_compose(2)
     server, device = compose["services"]["server"], compose["services"]["device-0"]
 
-    host, _, port = server["environment"]["PAGE"].partition(":")
+    host, _, port = server["environment"]["DASHBOARD"].partition(":")
 
-    assert server["ports"] == [f"127.0.0.1:${{PAGE_PORT:-8080}}:{port}"]
+    assert server["ports"] == [f"127.0.0.1:${{DASHBOARD_PORT:-8080}}:{port}"]
     (network,) = [name for name, of in server["networks"].items() if of == {"aliases": [host]}]
     assert "networks" not in device  # only the default one
     # Docker publishes the ports of an address in this network.

@@ -16,8 +16,8 @@ METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 DRAWN = [target["expr"] for panel in PANELS for target in panel["targets"]]
-PAGE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
-TABLE = PAGE.partition("| Query | Result |")[2].partition("\n\n")[0]
+DASHBOARD = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
+TABLE = DASHBOARD.partition("| Query | Result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
 # The labels that Prometheus adds to each sample.
 ADDED = {"instance", "job"}
@@ -111,7 +111,7 @@ def test_prometheus_asks_the_address_where_the_server_has_its_metrics() -> None:
 def test_only_this_host_can_open_prometheus_and_grafana() -> None:
     services: dict[str, Any] = yaml.safe_load(compose_file(1))["services"]
     ports = {name: service["ports"] for name, service in services.items() if "ports" in service}
-    del ports["server"]  # that of the page
+    del ports["server"]  # that of the dashboard
 
     assert ports == {"prometheus": ["127.0.0.1:9090:9090"], "grafana": ["127.0.0.1:3000:3000"]}
     assert all(services[name]["profiles"] == ["metrics"] for name in ports)

@@ -43,7 +43,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         comlad([*map(str, words), "--json"])
         return json.loads(capsys.readouterr().out)
 
-    options = "--resume", "--metrics", "127.0.0.1:0", "--page", "127.0.0.1:0", "--table", 3600
+    options = "--resume", "--metrics", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--table", 3600
     unfinished = []  # each server is stopped during a round
     for rounds in (2, 1):
         with serving(TABLES, tmp_path, *options) as server:
@@ -53,15 +53,17 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
             watched = status_now()
             metrics = scraped(server.events()[1]["address"])
             with urlopen(f"{server.events()[2]['url']}runs/out") as response:
-                live_page = json.load(response)["status"]
+                live_dashboard = json.load(response)["status"]
             server.process.terminate()
             _, log = server.end()
         unfinished.append(summary_in(server.out)["unfinished"]["bytes"]["down"]["message"])
 
     summary, lines = summary_in(server.out), read_rounds(server.out)
     report = printed("report", server.out)
-    views = (server.out / "page.html").read_text().partition('id="views">')[2].partition("<")[0]
-    statuses = watched, live_page, json.loads(views)[0]["status"]
+    views = (
+        (server.out / "dashboard.html").read_text().partition('id="views">')[2].partition("<")[0]
+    )
+    statuses = watched, live_dashboard, json.loads(views)[0]["status"]
     with patch("comlad_lab.view.track.open_tracker") as tracker:
         tracker().__enter__.return_value = "", tracker().log
         track_run(server.out, "mlflow", lambda _: True)
@@ -82,7 +84,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         assert " all 6 3 3 9 " in " ".join(text.split())
     assert (log.count("rejected reply of"), log.count("stray reply of")) == (1, 2)
     assert statuses[-1]["bytes"] == report["bytes"] == summary["bytes"]
-    assert watched["bytes"] == live_page["bytes"]  # these do not have the open round yet
+    assert watched["bytes"] == live_dashboard["bytes"]  # these do not have the open round yet
     in_open_round = summary["bytes"]["down"]["message"] - watched["bytes"]["down"]["message"]
     assert in_open_round == unfinished[1] - unfinished[0] > 0
     assert metrics["comlad_bytes_total", "up", "message"] == summary["bytes"]["up"]["message"]

@@ -221,7 +221,7 @@ with exit_in_time(130, stop=lambda number: stopped.set()), handle_signals():
         ("run run.toml", "--engine inprocess"),
         ("study demo.toml", "--engine inprocess"),
         ("demo", "comlad study demo.toml --engine inprocess"),
-        ("page .", "comlad report DIR"),
+        ("dashboard .", "comlad report DIR"),
         ("run run.toml --engine=inprocess --open", "comlad report DIR"),
         ("run run.toml --engine=inprocess --track=tensorboard", "comlad track DIR"),
     ],

@@ -1,4 +1,4 @@
-"""`comlad page`: serve the dashboard, and open it in a browser."""
+"""`comlad dashboard`: serve the dashboard, and open it in a browser."""
 
 import os
 import sys
@@ -14,12 +14,12 @@ from comlad_server.dashboard import Dashboard
 def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
     if not directory.is_dir():
         raise ConfigError(f"{directory} is not a directory", code="unreadable")
-    page = local_dashboard() if listen is None else Dashboard(listen)
-    with suppress(KeyboardInterrupt), page.served(None, directory):
-        print(f"dashboard: {page.url} (press Ctrl-C to stop)", flush=True)
+    dashboard = local_dashboard() if listen is None else Dashboard(listen)
+    with suppress(KeyboardInterrupt), dashboard.served(None, directory):
+        print(f"dashboard: {dashboard.url} (press Ctrl-C to stop)", flush=True)
         if in_browser:
-            open_browser(page.url)
-        page.wait()
+            open_browser(dashboard.url)
+        dashboard.wait()
 
 
 def local_dashboard() -> Dashboard:

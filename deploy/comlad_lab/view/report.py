@@ -19,7 +19,7 @@ from comlad.runs import RoundRecord, RunReader, RunStatus, device_table, printab
 from comlad_lab.replay import replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
-from comlad_server.dashboard import write_page
+from comlad_server.dashboard import write_dashboard
 
 _POLL_S = 0.2
 _MAX_DEVICES = 100
@@ -33,7 +33,7 @@ Reason = dict[str, Any]  # an entry of "reasons" in report.json
 def report(
     directory: Path, out: Path | None, *, wait: float, replay: bool, data: str | None, as_json: bool
 ) -> None:
-    """Write report.txt, report.json and page.html; raise ComladError if a replay differs."""
+    """Write report.txt, report.json and dashboard.html; raise ComladError if a replay differs."""
     require(wait >= 0, "--wait", wait, "must be at least 0")
     end = time.monotonic() + wait
     while not (directory / "summary.json").exists() and time.monotonic() < end:
@@ -50,14 +50,14 @@ def report(
     with reading(directory / "summary.json"):
         text = _text(summary, status, reasons, outcome if replay else None)
     write_file(out / "report.txt", text)
-    page = write_page(directory, out=out)
+    dashboard = write_dashboard(directory, out=out)
     contents = {"name": status.name, "directory": str(directory), **summary}
     contents |= {"by_device": status.to_json()["devices"], "reasons": reasons}
     if replay:
         contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": _SECRET}
-    encoded = json.dumps(contents | {"page": str(page)}, indent=2)
+    encoded = json.dumps(contents | {"dashboard": str(dashboard)}, indent=2)
     write_file(out / "report.json", encoded + "\n")
-    print(encoded if as_json else f"{text}\ndashboard: {page}")
+    print(encoded if as_json else f"{text}\ndashboard: {dashboard}")
     if replayed is not None and not replayed.equal:
         message = f"the replay of {directory} produced a different model"
         raise ComladError(message, code="mismatch")

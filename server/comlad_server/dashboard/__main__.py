@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._contents import render, write_page
+from comlad_server.dashboard._contents import render, write_dashboard
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import RunLink
 from comlad_server.dashboard._views import Views
@@ -33,7 +33,7 @@ def main(link: socket.socket, listener: str) -> None:
         run.follow()
         try:
             if directory is not None:
-                write_page(directory)
+                write_dashboard(directory)
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # for `Dashboard.hurry`
                 if not run.exit_now:
                     server.has_shown_end.wait(max(earliest_exit - time.monotonic(), 0))

@@ -21,24 +21,24 @@ _SELECTION = ("best", "stopped_early")
 _AXES = ("rounds", "up_message_bytes", "seconds")
 
 _Row = Mapping[str, float]  # from `Totals.row`
-_SCRIPTS = ("text", "run", "curves", "distances", "devices", "page")
+_SCRIPTS = ("text", "run", "curves", "distances", "devices", "dashboard")
 _STATIC = Path(__file__).with_name("static")
 
 
-def write_page(directory: Path, *others: Path, out: Path | None = None) -> Path:
-    """Write a self-contained page.html to `out` (default: the first run), and return its path."""
+def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> Path:
+    """Write a self-contained dashboard.html to `out` (default: the first run), and return its path."""
     runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
-    path = (out or directory) / "page.html"
+    path = (out or directory) / "dashboard.html"
     write_file(path, render(views))
     return path
 
 
 def render(views: Sequence[dict[str, Any]] | None) -> str:
     """Render the dashboard with embedded views; if None, it fetches them from the server."""
-    return Template(_read("page.html")).substitute(
-        style=_read("uplot/uPlot.min.css") + _read("page.css"),
+    return Template(_read("dashboard.html")).substitute(
+        style=_read("uplot/uPlot.min.css") + _read("dashboard.css"),
         licence=_read("uplot/LICENSE"),
         plots=_read("uplot/uPlot.iife.min.js"),
         # Names in the views are untrusted: "</script>" must not end the element.

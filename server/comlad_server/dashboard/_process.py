@@ -29,7 +29,7 @@ from comlad_server.side_process import SideProcess
 logger = logging.getLogger(__name__)
 
 _WILDCARDS = ("0.0.0.0", "[::]")
-# Time allowed after the run, for slow browsers and for writing page.html.
+# Time allowed after the run, for slow browsers and for writing dashboard.html.
 _END_S = 60.0
 # The timeout of a status request, and the minimum interval between two requests.
 _ANSWER_S, _INTERVAL_S = 2.0, 0.5
@@ -44,7 +44,7 @@ class Dashboard:
 
     def __init__(self, address: str, keys: Path | None = None, is_public: bool = False) -> None:
         self.check_platform()
-        check_address("--page", address)
+        check_address("--dashboard", address)
         self._listener = listening(address)
         host, port = address.rpartition(":")[0], self._listener.getsockname()[1]
         is_open = is_public or is_loopback(address)
@@ -73,7 +73,7 @@ class Dashboard:
         """Start the process; a failure, now or later, is only logged.
 
         Args:
-            run: The directory of the live run, if any; page.html is written there at the end.
+            run: The directory of the live run, if any; dashboard.html is written there at the end.
             root: The directory that is searched for runs (default: the parent of `run`).
             status: Returns the live status as JSON, or None to read it from the files.
         """
@@ -108,7 +108,7 @@ class Dashboard:
             self._process.wait()
 
     def end(self, at_once: bool = False) -> None:
-        """Show the end and write page.html; `at_once` skips the wait for a starting browser."""
+        """Show the end and write dashboard.html; `at_once` skips the wait for a starting browser."""
         self._listener.close()
         self._is_over, self._exit_now = True, at_once
         if self._process is not None:
@@ -180,7 +180,7 @@ def listening(address: str) -> socket.socket:
     try:
         return socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
-        raise cannot_listen("--page", address) from error
+        raise cannot_listen("--dashboard", address) from error
 
 
 def is_localhost_or_ip(host: str) -> bool:

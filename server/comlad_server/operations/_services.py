@@ -88,7 +88,7 @@ class Operations:
             return
         status, directory = self._tracker.status, self._options.out
         dashboard.start(directory, None, lambda: status().to_json(), lambda: self._is_healthy)
-        self.observe({"event": "page", "url": dashboard.url})
+        self.observe({"event": "dashboard", "url": dashboard.url})
         try:
             yield
         finally:

@@ -1,4 +1,4 @@
-"""`comlad page`, and the browser of `comlad run --open`."""
+"""`comlad dashboard`, and the browser of `comlad run --open`."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> N
     assert done.returncode == 0, done.stderr
     assert (view["id"], view["status"]["state"]) == ("out", "finished")
     assert "dashboard: http://127.0.0.1:" in done.stdout
-    assert done.stdout.endswith(f"  dashboard {out}/page.html\n")
+    assert done.stdout.endswith(f"  dashboard {out}/dashboard.html\n")
 
 
 @pytest.mark.integration
@@ -54,7 +54,7 @@ def test_shows_a_directory_until_it_is_interrupted(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, SMALL)
     run_comlad("run", file, "--engine", "inprocess", "--out", tmp_path / "out" / "first")
 
-    command = comlad("page", tmp_path / "out", "--listen", "127.0.0.1:0")
+    command = comlad("dashboard", tmp_path / "out", "--listen", "127.0.0.1:0")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         url = process.stdout.readline().split()[1]
@@ -80,7 +80,7 @@ def test_takes_another_port_if_8080_is_in_use() -> None:
             pass
         else:
             taken.listen()
-        page = local_dashboard()
-        page.end()
+        dashboard = local_dashboard()
+        dashboard.end()
 
-    assert page.url != "http://127.0.0.1:8080/"
+    assert dashboard.url != "http://127.0.0.1:8080/"

@@ -55,7 +55,7 @@ def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) 
 
     summary = summary_in(run)
     text = (tmp_path / "out" / "report.txt").read_text()
-    assert (tmp_path / "out" / "page.html").read_text().startswith("<!doctype html>")
+    assert (tmp_path / "out" / "dashboard.html").read_text().startswith("<!doctype html>")
     assert json.loads((tmp_path / "out" / "report.json").read_text()) == printed
     assert printed["model_sha256"] == summary["model_sha256"]
     assert printed["bytes"] == summary["bytes"]

@@ -101,8 +101,8 @@ def test_the_url_has_a_token_unless_the_address_is_loopback_or_public(
 ) -> None:
     own = keys / "server" if options.pop("keys", False) else None
 
-    page = Dashboard(address, own, **options)
-    page.end()
+    dashboard = Dashboard(address, own, **options)
+    dashboard.end()
 
-    assert page.url.startswith(start)
-    assert ("?token=" in page.url) == (start.endswith("//"))
+    assert dashboard.url.startswith(start)
+    assert ("?token=" in dashboard.url) == (start.endswith("//"))

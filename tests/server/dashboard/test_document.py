@@ -13,7 +13,7 @@ from browser import Browser, needs_chromium, open_browser
 from run_events import STALE_ROUNDS
 from run_files import RunFiles
 
-from comlad_server.dashboard import write_page
+from comlad_server.dashboard import write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
@@ -59,7 +59,7 @@ def served(root: Path, port: int = 0) -> Iterator[str]:
 
 
 def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     rows = browser.texts("tbody tr")
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
@@ -73,7 +73,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
 def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -> None:
     run.add({"unlike": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     (text,) = browser.texts("#unlike")
     assert re.search(r"Devices 0, 2\b.*MKL.*Device 1\b.*<b>ARM", text)
@@ -84,7 +84,7 @@ def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) 
     run.configure(audit={})
     run.add({"audited": [1], "caught": [finding], "sha256": {"model": "", "replies": []}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert browser.texts("#audits") == [
         "1 audit, 1 device excluded.\nDevice 1 was caught in round 3: its reply is all zeros."
@@ -95,7 +95,7 @@ def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) 
 def test_shows_the_promise_of_privacy(run: RunFiles, browser: Browser, mode: str) -> None:
     run.configure(privacy={"epsilon": 8.0, "delta": 1e-5, "mode": mode})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     (text,) = browser.texts("#privacy")
     assert re.search("ε = 8, δ = 0.00001 .* 4 rounds", text)
@@ -107,7 +107,7 @@ def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
     run.configure(name=HOSTILE, attack={"kind": HOSTILE})
     run.add({"rejected": {"0": HOSTILE}, "metrics": {HOSTILE: 1.0}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
     shown = browser.run("document.body.textContent")
 
     assert browser.run("document.querySelectorAll('img, b b').length") == 0
@@ -120,7 +120,7 @@ def test_shows_a_run_before_its_first_round(tmp_path: Path, browser: Browser) ->
     run = RunFiles(tmp_path)
     run.configure(devices={"count": 3, "byzantine": 1, "redraw": True})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
     browser.run("find('byzantine').click()")
     browser.wait("find('byzantine-note').textContent")
 
@@ -135,7 +135,7 @@ def test_devices_that_were_never_asked_have_not_replied(run: RunFiles, browser: 
     run.cut(0)
     run.add({"participants": [0, 1]}, {"participants": [1, 0], "missing": [0]})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     states = [state.split("\n")[0] for state in browser.texts("tbody td:nth-child(2)")]
     assert states == ["✓ replied", "✓ replied", "– no reply"]
@@ -146,7 +146,7 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
     run.cut(0)
     run.add({"bytes": {"up": {"payload": 1, "message": 360}, "down": total}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert "1.4 kB received" in browser.texts("#table-note")[0]
 
@@ -154,7 +154,7 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
 def test_a_backdoor_gets_a_third_plot(run: RunFiles, browser: Browser) -> None:
     run.add({"loss": 0.125, "accuracy": 0.875, "metrics": {"attack_success_rate": 0.995}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%", "99.5%"]
 
@@ -163,7 +163,7 @@ def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> Non
     run.cut(0)
     run.add({"loss": 2e250, "metrics": {"test_loss": 3.0}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
     before = browser.texts("figure:not([hidden]) output")
     browser.run("figures[0].choice.value = 'test_loss'; figures[0].choice.onchange()")
     browser.wait("figures[0].reading.textContent === '3'")
@@ -181,7 +181,7 @@ def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
     }
     run.add({"loss": 0.5, "metrics": {"held_out_loss": 0.75}, "claimed": {"reports": reports}})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert browser.texts("figure:not([hidden]) output")[0].split() == [
         "training",
@@ -197,14 +197,14 @@ def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
 def test_an_axis_has_numbers_also_if_the_loss_diverges(run: RunFiles, browser: Browser) -> None:
     run.add({"loss": 2e250})
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert browser.run("figures[0].plot.axes[1]._values.filter(Boolean).length") > 2
 
 
 def test_marks_byzantine_devices_on_request(run: RunFiles, browser: Browser) -> None:
     run.configure(devices={"count": 3, "byzantine": [1]})
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     before = browser.texts("tbody .mark")
     browser.run("document.querySelector('#byzantine').click()")
@@ -215,7 +215,7 @@ def test_marks_byzantine_devices_on_request(run: RunFiles, browser: Browser) -> 
 
 
 def test_sorts_devices_with_the_keyboard(run: RunFiles, browser: Browser) -> None:
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
     browser.run("document.querySelector('#byzantine').focus()")
 
     for key in ("Tab", "Tab", "Tab", "Tab", "Enter"):  # the table, and three of its headings
@@ -230,7 +230,7 @@ def test_fits_on_a_phone(run: RunFiles, browser: Browser) -> None:
     size = {"width": 360, "height": 800, "deviceScaleFactor": 1, "mobile": True}
     browser.command("Emulation.setDeviceMetricsOverride", **size)
     try:
-        browser.open(write_page(run.directory).as_uri())
+        browser.open(write_dashboard(run.directory).as_uri())
 
         assert browser.run("document.documentElement.scrollWidth") == 360
     finally:
@@ -310,7 +310,7 @@ def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Bro
     for keys in STALE_ROUNDS:
         run.add(keys)
 
-    browser.open(write_page(run.directory).as_uri())
+    browser.open(write_dashboard(run.directory).as_uri())
 
     assert [row.split("\t")[2:5] for row in browser.texts("tbody tr")] == [
         ["100%", "0", "0.0"],

@@ -9,7 +9,7 @@ from comlad_lab.study import Changes, RunOptions, study_file
 from comlad_lab.study._command import finish_study
 from comlad_lab.study._runner import Runner
 from comlad_lab.view.browser import local_dashboard
-from comlad_server.dashboard import write_page
+from comlad_server.dashboard import write_dashboard
 
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
@@ -30,4 +30,4 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     jobs = Runner(study, out, options).jobs
     if runs := [job.out for job in jobs if job.out and (job.out / "summary.json").exists()]:
         *others, best = runs
-        print(f"dashboard saved as {write_page(best, *others, out=out)}")
+        print(f"dashboard saved as {write_dashboard(best, *others, out=out)}")

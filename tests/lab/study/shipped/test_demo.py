@@ -21,7 +21,7 @@ def test_compares_five_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str
     text = capsys.readouterr().out
     assert "Three devices are Byzantine" in " ".join(text.split())
     assert "3 rounds per method, seed 0." in " ".join(text.split())
-    assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/page.html\n" in text
+    assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/dashboard.html\n" in text
     assert "Watch the runs at http://127.0.0.1:" in text
     results = json.loads((tmp_path / "results.json").read_text("utf-8"))
     assert [run["labels"]["method"] for run in results["runs"]] == METHODS

@@ -31,12 +31,12 @@ LONG = SMALL | {"rounds": 10**6, "devices": {"count": 2, "deadline_s": PATIENCE_
 @contextmanager
 def shown(tables: dict[str, Any], directory: Path) -> Iterator[tuple[Server, str]]:
     """A server and the URL of its dashboard."""
-    with serving(tables, directory, "--page", "127.0.0.1:0") as server:
+    with serving(tables, directory, "--dashboard", "127.0.0.1:0") as server:
         wait_until(lambda: len(server.events()) > 1, "the address of the dashboard")
         yield server, server.events()[1]["url"]
 
 
-def page_process(server: Server) -> int:
+def dashboard_process(server: Server) -> int:
     """The id of the process that serves the dashboard."""
     (child,) = psutil.Process(server.process.pid).children()
     return child.pid
@@ -64,14 +64,14 @@ def test_shows_the_end_of_a_run_and_stays_as_a_file(tmp_path: Path) -> None:
     assert last["status"]["loss"] == summary["loss"]["final"]
     assert last["status"]["bytes"] == summary["bytes"]
     assert last["status"]["devices"][3]["peer"].startswith("ipv4:127.0.0.1:")
-    assert "<!doctype html>" in (server.out / "page.html").read_text("utf-8")
+    assert "<!doctype html>" in (server.out / "dashboard.html").read_text("utf-8")
     assert "dashboard" not in log.replace(f"dashboard on {url}", "")
 
 
 @pytest.mark.long
 def test_ends_with_a_server_that_is_killed(tmp_path: Path) -> None:
     with shown(LONG, tmp_path) as (server, url):
-        process = page_process(server)
+        process = dashboard_process(server)
         with urlopen(f"{url}events?run=out", timeout=PATIENCE_S) as events:
             events.readline()
             server.process.kill()
@@ -88,7 +88,7 @@ def test_a_run_continues_without_its_dashboard(tmp_path: Path) -> None:
     expected = run_summary(write_experiment_file(tmp_path, SMALL), tmp_path / "other")
 
     with shown(SMALL, tmp_path) as (server, _):
-        os.kill(page_process(server), signal.SIGKILL)
+        os.kill(dashboard_process(server), signal.SIGKILL)
         wait_until(lambda: server.says("the dashboard failed"), "a warning")
         with devices(server.address, "0-3"):
             summary = server.finish()
@@ -97,15 +97,15 @@ def test_a_run_continues_without_its_dashboard(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_signal_to_all_processes_leaves_the_page(tmp_path: Path) -> None:
+def test_a_signal_to_all_processes_leaves_the_dashboard(tmp_path: Path) -> None:
     with shown(LONG, tmp_path) as (server, url):
         with urlopen(f"{url}health"), devices(server.address, 0, 1):
             wait_until(lambda: server.rounds_closed() > 0, "a round")
-            os.kill(page_process(server), signal.SIGTERM)
+            os.kill(dashboard_process(server), signal.SIGTERM)
             server.process.send_signal(signal.SIGTERM)
             _, log = server.end()
 
-    assert "<!doctype html>" in (server.out / "page.html").read_text("utf-8")
+    assert "<!doctype html>" in (server.out / "dashboard.html").read_text("utf-8")
     assert "the dashboard failed" not in log
 
 
@@ -113,9 +113,9 @@ def test_a_signal_to_all_processes_leaves_the_page(tmp_path: Path) -> None:
 def test_an_address_in_use_is_refused_before_the_run(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        with serving(SMALL, tmp_path, "--page", address) as server:
+        with serving(SMALL, tmp_path, "--dashboard", address) as server:
             status, log = server.end()
 
     assert status == 2
-    assert f"{address} (--page)" in log
+    assert f"{address} (--dashboard)" in log
     assert not server.out.exists()
