@@ -30,7 +30,7 @@ from comlad.problems import rounding_bound
 from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad.session import Simulation
 
-__all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_unlike_host"]
+__all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_different_host"]
 
 WITHOUT_AVX = {
     "OPENBLAS_CORETYPE": "Nehalem",
@@ -72,7 +72,7 @@ _BASE = {
 }
 
 
-def audit_unlike_host(
+def audit_different_host(
     rounds: int,
     *,
     suite: str = "pairs",
@@ -200,7 +200,7 @@ if __name__ == "__main__":
         for each in _experiments(options.rounds, options.suite, options.emit):
             _emit(each)
     else:
-        found = audit_unlike_host(
+        found = audit_different_host(
             options.rounds,
             suite=options.suite,
             every=options.every,

@@ -1,6 +1,6 @@
 """Trials of DRACO's cyclic code with N = 100 devices, 20 of them Byzantine, and many attacks.
 
-python tests/draco_trials.py [--trials 500] [--framing 200] [--unlike]
+python tests/draco_trials.py [--trials 500] [--framing 200] [--mixed-hosts]
 
 In each trial N devices compute a round, some of them attack, and the server decodes. Prints
 for each attack how many trials were decoded, how many failed, and the largest relative error
@@ -206,18 +206,20 @@ def _run(trials: int, framing_trials: int) -> None:
     print(f"with the framing attack:         {wrong[True]} of {framing_trials}")
 
 
-def _run_unlike() -> None:
+def _run_mixed_hosts() -> None:
     names = ("sign-flip", "shifts near τ", _FRAMING)
     print(f"| devices, load | rounds | {' | '.join(names)} |\n|---|---|---|---|---|")
     for n, load, trials in ((9, 3, 100), (20, 7, 100), (100, 41, 20)):
         cells = []
         for name in names:
-            errors = [_unlike_error(DracoCyclic(load), n, name, seed) for seed in range(trials)]
+            errors = [
+                _mixed_hosts_error(DracoCyclic(load), n, name, seed) for seed in range(trials)
+            ]
             cells.append(f"{max(error or 0 for error in errors):.0e} ({errors.count(None)})")
         print(f"| {n}, {load} | {trials} | {' | '.join(cells)} |")
 
 
-def _unlike_error(code: DracoCyclic, n: int, name: str, seed: int) -> float | None:
+def _mixed_hosts_error(code: DracoCyclic, n: int, name: str, seed: int) -> float | None:
     """The error of the mean if all hosts differ as in float32; None if it is not decoded."""
     rng = np.random.default_rng(seed)
     trial, byzantine = Trial.draw(code, rng, 20, n), rng.permutation(n)[: code.max_byzantine(n)]
@@ -240,12 +242,12 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=500)
     parser.add_argument("--framing", type=int, default=200)
     parser.add_argument(
-        "--unlike", action="store_true", help="the table of docs/concepts/reproducibility.md"
+        "--mixed-hosts", action="store_true", help="the table of docs/concepts/reproducibility.md"
     )
     options = parser.parse_args()
     with threadpool_limits(1):
-        if options.unlike:
-            _run_unlike()
+        if options.mixed_hosts:
+            _run_mixed_hosts()
         else:
             _run(options.trials, options.framing)
 

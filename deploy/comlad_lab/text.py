@@ -86,7 +86,7 @@ def _optional_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
     yield "budget", _budget(summary)
     yield "audits", map(printable, describe_audits(summary)) if summary.get("audit") else ()
     yield "privacy", describe_guarantee(summary["privacy"]) if summary.get("privacy") else ()
-    yield from (("hosts", [text]) for text in _hosts(summary.get("unlike", {})))
+    yield from (("hosts", [text]) for text in _hosts(summary.get("mismatched_builds", {})))
     if parts := summary.get("network", {}).get("round_seconds"):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
     if lost := summary.get("lost_states"):

@@ -59,7 +59,9 @@ class Recorder:
         record = self._session.new_record(closed, reply_seconds + close_seconds)
         seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
-        record = replace(record, phases=phases, unlike=self._connections.claims.take_mismatched())
+        record = replace(
+            record, phases=phases, mismatched_builds=self._connections.claims.take_mismatched()
+        )
         if self._evaluation is not None:
             self._waiting.append(record)
         elif not is_evaluated:

@@ -56,8 +56,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         with loopback_server(prepared, tmp_path) as server:
             with server.devices([0], range(1, 8)), devices(server.address, 8):
                 summary = server.finish()
-        assert list(summary["unlike"]) == ["8"]
-        assert "(Nehalem)" in summary["unlike"]["8"]
+        assert list(summary["mismatched_builds"]) == ["8"]
+        assert "(Nehalem)" in summary["mismatched_builds"]["8"]
         difference = np.load(server.out / "model.npy") - usual.model
         return server, float(np.linalg.norm(difference) / np.linalg.norm(usual.model))
 
@@ -128,8 +128,8 @@ def test_names_a_device_with_different_arithmetic_once(
     reader = RunReader(server.out)
     list(reader.read())
 
-    assert summary["unlike"] == {"3": "MKL�"}
-    assert [device.unlike for device in reader.status().devices] == ["", "", "", "MKL�"]
+    assert summary["mismatched_builds"] == {"3": "MKL�"}
+    assert [device.mismatched_build for device in reader.status().devices] == ["", "", "", "MKL�"]
     assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
         summary
     )
@@ -161,7 +161,7 @@ def test_devices_with_a_part_of_the_data_match_the_server(tmp_path: Path, sampli
         summary = server.finish()
 
     assert server.count("arithmetic_match") == 2
-    assert "unlike" not in summary
+    assert "mismatched_builds" not in summary
 
 
 @pytest.mark.parametrize("kind", ["logistic-regression", "softmax-regression", "ridge-regression"])

@@ -56,7 +56,7 @@ def summarize(
         "lost_states": {str(i): times for i, times in enumerate(lost) if times},
         "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
         "sites": totals.sites,
-        "unlike": dict(totals.unlike),
+        "mismatched_builds": dict(totals.mismatched_builds),
     }
     result |= {key: value for key, value in optional.items() if value}
     if totals.is_asynchronous:

@@ -188,7 +188,9 @@ class RoundRecord:
     phases: Mapping[str, float] = field(default_factory=dict)  # in seconds; empty if in-process
     sites: Mapping[str, float] = field(default_factory=dict)  # the combined site metrics of x_t
     stops_early: bool = False  # [evaluation] patience ends the run after this round
-    unlike: Mapping[int, str] = field(default_factory=dict)  # new builds that round differently
+    mismatched_builds: Mapping[int, str] = field(
+        default_factory=dict
+    )  # new builds that round differently
     staleness: Mapping[int, int] = field(default_factory=dict)  # of each aggregated cached update
     simulated_seconds: float | None = None  # the simulated time at which the round closed
 
@@ -215,7 +217,7 @@ class RoundRecord:
             "suspects": list(self.suspects),
             "staleness": _with_string_keys(self.staleness),
             "stray": [list(message) for message in self.stray],
-            "unlike": _with_string_keys(self.unlike),
+            "mismatched_builds": _with_string_keys(self.mismatched_builds),
             "streams": self.stream_bytes,
         }
         line |= _non_empty(optional | {key: getattr(self, key) for key in _OPTIONAL})
@@ -237,7 +239,10 @@ class RoundRecord:
             stream_bytes=line.get("streams", []),
             suspects=tuple(line.get("suspects", ())),
             stray=tuple((device, why) for device, why in line.get("stray", ())),
-            unlike={int(device): str(build) for device, build in line.get("unlike", {}).items()},
+            mismatched_builds={
+                int(device): str(build)
+                for device, build in line.get("mismatched_builds", {}).items()
+            },
             staleness=_with_int_keys(line.get("staleness", {})),
             **{key: line[key] for key in plain if key in line},
         )

@@ -51,7 +51,7 @@ class DeviceStatus(NamedTuple):
     claimed: Mapping[str, Any] = MappingProxyType({})  # as in summary.json
     distance: float | None = None  # between its last measured update and the aggregate
     seconds: float | None = None  # the response time of that update
-    unlike: str = ""  # its build, if its floating-point results differ from the server's
+    mismatched_build: str = ""  # its build, if its floating-point results differ from the server's
     caught: str = ""  # when and why an audit excluded it
     # The next four are None in a synchronous run. Rounds without a step are left out.
     counted_rounds: int | None = None  # the number of rounds whose step used its update
@@ -145,7 +145,7 @@ def _device_status(totals: Totals, device: int, caught: str) -> DeviceStatus:
         claimed=dict(totals.claimed[device]),
         distance=totals.measured["distance"][device],
         seconds=totals.measured["seconds"][device],
-        unlike=printable(totals.unlike.get(str(device), "")),
+        mismatched_build=printable(totals.mismatched_builds.get(str(device), "")),
         caught=printable(caught),
     )
     if not totals.is_asynchronous:

@@ -50,7 +50,9 @@ class Totals:
         self.last_answered: list[int | None] = [None] * devices  # the round, even if too late
         self.reasons = [""] * devices  # for the last rejected or stray reply
         self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
-        self.unlike: dict[str, str] = {}  # as `RoundRecord.unlike`, with string keys
+        self.mismatched_builds: dict[
+            str, str
+        ] = {}  # as `RoundRecord.mismatched_builds`, with string keys
         self.excluded: list[int] = []  # as of the last round
         self.pending: list[int] = []  # likewise
         self.audited, self.state_bytes = 0, 0  # as in `AuditRecord`
@@ -214,7 +216,9 @@ class Totals:
             claim = self.claimed[device]
             count, mean = claim.get("cut_short", 0) + 1, claim.get("mean_steps", 0.0)
             claim.update(cut_short=count, mean_steps=mean + (part.steps[device] - mean) / count)
-        self.unlike |= {str(device): build for device, build in record.unlike.items()}
+        self.mismatched_builds |= {
+            str(device): build for device, build in record.mismatched_builds.items()
+        }
         self.add_reports(record.round, part.reports, record.sites)
 
     def add_reports(

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_trials import audit_unlike_host
+from audit_trials import audit_different_host
 from expected_errors import raises
 from samples import fresh_rng, small
 
@@ -62,7 +62,7 @@ def with_vector(case: Case, vector: Any) -> Case:
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
     python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
 
-    counts = audit_unlike_host(rounds, every=every, python=python)
+    counts = audit_different_host(rounds, every=every, python=python)
 
     assert counts["replies"] >= replies
     assert counts["unequal"] > replies / 5
@@ -72,7 +72,7 @@ def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies:
 @on_x86
 @pytest.mark.long
 def test_accuses_no_such_host_of_other_problems_and_codes() -> None:
-    counts = audit_unlike_host(20, suite="problems")
+    counts = audit_different_host(20, suite="problems")
 
     assert (counts["experiments"], counts["accused"]) == (6, 0)
 
@@ -82,7 +82,7 @@ def test_accuses_no_such_host_of_other_problems_and_codes() -> None:
 @pytest.mark.torch
 @pytest.mark.parametrize(("suite", "rounds"), [("networks", 1), ("images", 6)])
 def test_accuses_no_such_host_of_a_network(suite: str, rounds: int) -> None:
-    counts = audit_unlike_host(rounds, suite=suite)
+    counts = audit_different_host(rounds, suite=suite)
 
     assert counts["unequal"] > 50
     assert counts["accused"] == 0

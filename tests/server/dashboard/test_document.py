@@ -71,11 +71,11 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
 
 
 def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -> None:
-    run.add({"unlike": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
+    run.add({"mismatched_builds": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    (text,) = browser.texts("#unlike")
+    (text,) = browser.texts("#mismatched-builds")
     assert re.search(r"Devices 0, 2\b.*MKL.*Device 1\b.*<b>ARM", text)
 
 

@@ -48,9 +48,9 @@ function renderRun({ experiment, status, selection }) {
   find('reason').hidden = !status.reason;
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;
-  const unlike = describeUnlike(status.devices);
-  write(find('unlike'), unlike);
-  find('unlike').hidden = !unlike;
+  const mismatches = describeMismatchedBuilds(status.devices);
+  write(find('mismatched-builds'), mismatches);
+  find('mismatched-builds').hidden = !mismatches;
   write(find('audits'), describeAudits(status));
   find('audits').hidden = !experiment.audit;
   write(find('privacy'), experiment.privacy ? describePrivacy(experiment) : '');
@@ -70,10 +70,10 @@ function describeSelection({ best, stopped_early: isEarly }) {
 }
 
 /** One sentence for each of the first five builds whose rounding differs from the server's. */
-function describeUnlike(devices) {
-  const builds = [...new Set(devices.map(({ unlike }) => unlike).filter(Boolean))];
+function describeMismatchedBuilds(devices) {
+  const builds = [...new Set(devices.map((each) => each.mismatched_build).filter(Boolean))];
   const sentences = builds.slice(0, 5).map((build) => {
-    const ids = devices.filter(({ unlike }) => unlike === build).map(({ device }) => device);
+    const ids = devices.filter((each) => each.mismatched_build === build).map(({ device }) => device);
     const shown = ids.slice(0, 10).join(', ') + (ids.length > 10 ? ` and ${ids.length - 10} more` : '');
     const who = ids.length > 1 ? `Devices ${shown}` : `Device ${shown}`;
     return `${who}: floating-point results differ from the server's (${build}).`;

@@ -19,24 +19,24 @@ both_codes = pytest.mark.parametrize("code", [REPETITION, CYCLIC], ids=["repetit
 
 
 def honest(
-    code: Code, seed: int, unlike: int = N, size: float = 1.0
+    code: Code, seed: int, differing: int = N, size: float = 1.0
 ) -> tuple[ReceivedVectors, NDArray[Any]]:
-    """The vectors of a round, of which the first `unlike` have other last bits; and their mean."""
+    """The vectors of a round, of which the first `differing` have other last bits; and their mean."""
     rng = fresh_rng(seed)
     gradients = size * rng.normal(1, 1, (N, 20))
     tasks, permutation = code.draw(N, rng)
     vectors = code.encode(gradients, code.subsets(tasks, permutation), tasks, N)
-    vectors[:unlike] += NOISE * rng.normal(size=vectors[:unlike].shape)
+    vectors[:differing] += NOISE * rng.normal(size=vectors[:differing].shape)
     received = ReceivedVectors(vectors, tuple(range(N)), tasks, N, rng, rounding=ROUNDING)
     return received, gradients.mean(axis=0)
 
 
 @both_codes
-@pytest.mark.parametrize("unlike", [1, N])
+@pytest.mark.parametrize("differing", [1, N])
 @pytest.mark.parametrize("byzantine", [[], [8]])
-def test_suspects_only_byzantine_devices(code: Code, unlike: int, byzantine: list[int]) -> None:
+def test_suspects_only_byzantine_devices(code: Code, differing: int, byzantine: list[int]) -> None:
     for seed in range(8):
-        received, mean = honest(code, seed, unlike)
+        received, mean = honest(code, seed, differing)
         received.vectors[byzantine] *= -2
 
         decoded = code.decode(received)
@@ -46,12 +46,12 @@ def test_suspects_only_byzantine_devices(code: Code, unlike: int, byzantine: lis
 
 
 @pytest.mark.parametrize(
-    ("code", "unlike", "most"),
+    ("code", "differing", "most"),
     [(REPETITION, 0, 1e-15), (CYCLIC, 0, 1e-14), (REPETITION, N, NOISE), (CYCLIC, N, ROUNDING)],
 )
-def test_limits_an_attack_near_the_bound(code: Code, unlike: int, most: float) -> None:
+def test_limits_an_attack_near_the_bound(code: Code, differing: int, most: float) -> None:
     for seed, shift in enumerate(ROUNDING * np.geomspace(0.1, 100, 30)):
-        received, mean = honest(code, seed, unlike)
+        received, mean = honest(code, seed, differing)
         received.vectors[8] += shift
 
         decoded = code.decode(received)
