@@ -157,7 +157,12 @@ PRESETS: dict[str, Table] = {
     "sparseloco": _SPARSE,
     "robust-low-bandwidth": _SPARSE,
 }
-SCHEDULES: Table = {"decay": [0.05], "milestones": [[5]], "cosine": [True, 30], "warmup": [3]}
+SCHEDULES: Table = {
+    "inverse_time": [0.05],
+    "milestones": [[5]],
+    "cosine": [True, 30],
+    "warmup": [3],
+}
 
 
 def draw_problem(dice: Dice, count: int, has_torch: bool) -> Table:

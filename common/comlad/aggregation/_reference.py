@@ -10,7 +10,7 @@ from comlad.aggregation._blocks import Floats, Vectors
 from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms, squared_distances_to
 from comlad.aggregation._protocol import Component, Context, NeedsHonestMajority, require_enough
-from comlad.config import Decay
+from comlad.config import MomentumFactor
 from comlad.errors import ConfigError
 
 DeviceId = Annotated[int, lambda x: x >= 0, "must be a device ID"]
@@ -68,7 +68,7 @@ class NormThresholding(Component):
         beta: β, the fraction of the vectors to drop (default: f/n).
     """
 
-    beta: Decay | None = None
+    beta: MomentumFactor | None = None
 
     uses_weights = True
 

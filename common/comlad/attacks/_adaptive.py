@@ -18,7 +18,14 @@ from comlad.compression import (
     chain_compressors,
     chain_stages,
 )
-from comlad.config import Decay, FiniteFloat, Fraction, PositiveFloat, PositiveInt, Validated
+from comlad.config import (
+    FiniteFloat,
+    Fraction,
+    MomentumFactor,
+    PositiveFloat,
+    PositiveInt,
+    Validated,
+)
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.problems import Objective
@@ -161,7 +168,7 @@ class Lone(Validated):
         share: The fraction of the coordinates to attack if devices cannot choose them.
     """
 
-    momentum: Decay = 0.9
+    momentum: MomentumFactor = 0.9
     share: Fraction = 0.05
 
     uses_honest_vectors = True

@@ -7,7 +7,7 @@ import numpy as np
 
 from comlad.aggregation import NormThresholding
 from comlad.attacks._protocol import Gain, Vector, View
-from comlad.config import Decay, FiniteFloat, NonNegativeInt, Validated, require
+from comlad.config import FiniteFloat, MomentumFactor, NonNegativeInt, Validated, require
 
 # Keeps the attack's norm below an honest norm even after rounding to float32.
 _MARGIN = 1 - 1e-6
@@ -141,7 +141,7 @@ class NormHiding(Validated):
         f: The number of Byzantine devices (default: the number in the run).
     """
 
-    beta: Decay = 0.2
+    beta: MomentumFactor = 0.2
     f: NonNegativeInt | None = None
 
     uses_honest_vectors = True

@@ -11,9 +11,9 @@ from comlad.config._checks import (
     unreadable,
 )
 from comlad.config._fields import (
-    Decay,
     FiniteFloat,
     Fraction,
+    MomentumFactor,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
@@ -57,10 +57,10 @@ __all__ = [
     "SERVER",
     "SERVER_NAME",
     "WATCHER",
-    "Decay",
     "FiniteFloat",
     "Fraction",
     "Keys",
+    "MomentumFactor",
     "NonNegativeFloat",
     "NonNegativeInt",
     "OptionParser",

@@ -41,7 +41,7 @@ PositiveFloat = Annotated[float, lambda x: 0 < x < inf, "must be a positive numb
 NonNegativeFloat = Annotated[float, lambda x: 0 <= x < inf, "must be finite and at least 0"]
 Probability = Annotated[float, lambda x: 0 <= x <= 1, "must be in [0, 1]"]
 Fraction = Annotated[float, lambda x: 0 < x <= 1, "must be in (0, 1]"]
-Decay = Annotated[float, lambda x: 0 <= x < 1, "must be in [0, 1)"]
+MomentumFactor = Annotated[float, lambda x: 0 <= x < 1, "must be in [0, 1)"]
 
 
 def read_fields(

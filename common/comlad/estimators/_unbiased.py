@@ -5,7 +5,7 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from comlad.config import Decay, Fraction, Validated
+from comlad.config import Fraction, MomentumFactor, Validated
 from comlad.estimators._protocol import (
     ESTIMATE,
     LAST_MODEL,
@@ -70,7 +70,7 @@ class WorkerMomentum(Estimator, Validated):
         start: "warm": m_i starts at the first gradient. "cold": m_i starts at 0, as in ByzFL.
     """
 
-    momentum: Decay = 0.9
+    momentum: MomentumFactor = 0.9
     biased: bool = False
     start: Start = "warm"
 
@@ -103,7 +103,7 @@ class RoSdhb(Estimator, Validated):
         momentum: β, the weight of earlier gradients.
     """
 
-    momentum: Decay = 0.9
+    momentum: MomentumFactor = 0.9
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=0)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from comlad.config import (
     NEEDS_PYTORCH,
-    Decay,
+    MomentumFactor,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
@@ -88,8 +88,8 @@ class LocalAdamW(Optimizer):
     """
 
     weight_decay: NonNegativeFloat = 0.01
-    beta1: Decay = 0.9
-    beta2: Decay = 0.999
+    beta1: MomentumFactor = 0.9
+    beta2: MomentumFactor = 0.999
     epsilon: PositiveFloat = 1e-8
 
     moment_names = "first_moment", "second_moment"
@@ -130,7 +130,7 @@ class LocalSgd(Optimizer):
         momentum: µ, the momentum factor. A step is m ← µ m + g + λ x, followed by x ← x − γ m.
     """
 
-    momentum: Decay = 0.0
+    momentum: MomentumFactor = 0.0
 
     @property
     def moment_names(self) -> tuple[str, ...]:

@@ -6,7 +6,14 @@ from typing import Annotated, Self
 
 import numpy as np
 
-from comlad.config import Decay, NonNegativeFloat, NonNegativeInt, PositiveFloat, Validated, require
+from comlad.config import (
+    MomentumFactor,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    Validated,
+    require,
+)
 from comlad.errors import ConfigError
 from comlad.process.memory import recycled
 from comlad.steps._protocol import StepState, Vector, blocks
@@ -26,7 +33,7 @@ class ScheduledStep(Validated):
 
     Args:
         learning_rate: γ. The aggregate estimates the gradient of the mean loss, ∇F/N.
-        decay: Inverse-time decay of the learning rate: γ_t = γ / (1 + decay · t).
+        inverse_time: The rate r of inverse-time decay, γ_t = γ / (1 + r · t).
         milestones: Step decay: the rounds at which the learning rate is multiplied by `factor`.
         factor: The multiplier at each milestone.
         cosine: The number of rounds T of cosine decay, γ_t = γ (1 + cos(πt/T)) / 2; true means the
@@ -35,7 +42,7 @@ class ScheduledStep(Validated):
     """
 
     learning_rate: PositiveFloat
-    decay: NonNegativeFloat = 0.0
+    inverse_time: NonNegativeFloat = 0.0
     milestones: _Milestones = ()
     factor: PositiveFloat = 0.1
     cosine: bool | int = False
@@ -56,7 +63,7 @@ class ScheduledStep(Validated):
 
     def rate(self, round: int) -> float:
         """γ_t."""
-        rate = self.learning_rate / (1 + self.decay * round)
+        rate = self.learning_rate / (1 + self.inverse_time * round)
         for milestone in self.milestones:
             if round >= milestone:
                 rate *= self.factor
@@ -83,7 +90,7 @@ class Sgd(ScheduledStep):
         weight_decay: λ, the weight decay.
     """
 
-    momentum: Decay = 0.0
+    momentum: MomentumFactor = 0.0
     nesterov: bool = False
     weight_decay: NonNegativeFloat = 0.0
 
@@ -141,8 +148,8 @@ class Adam(ScheduledStep):
         weight_decay: λ, the weight decay.
     """
 
-    beta1: Decay = 0.9
-    beta2: Decay = 0.999
+    beta1: MomentumFactor = 0.9
+    beta2: MomentumFactor = 0.999
     epsilon: PositiveFloat = 1e-8
     weight_decay: NonNegativeFloat = 0.0
 

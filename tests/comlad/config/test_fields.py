@@ -181,7 +181,7 @@ class Redeclared(Counted):
         ("NonNegativeFloat", [0.0], [-1e-300, inf, nan]),
         ("Probability", [0.0, 1.0], [-0.1, 1.1, nan]),
         ("Fraction", [1.0], [0.0, 1.1, nan]),
-        ("Decay", [0.0], [-0.1, 1.0, nan]),
+        ("MomentumFactor", [0.0], [-0.1, 1.0, nan]),
     ],
 )
 def test_accepts_exactly_the_range(name: str, valid: list[float], invalid: list[float]) -> None:

@@ -88,7 +88,7 @@ CHANGES: dict[str, dict[str, Any]] = {
     },
     "own subsets": {"downlink": {"permutation": "own", "dtype": "float32"}},
     "a few evaluations": {"evaluation": {"every": 3}},
-    "decay": {"step": {"learning_rate": 1e-4, "decay": 0.5}},
+    "inverse_time": {"step": {"learning_rate": 1e-4, "inverse_time": 0.5}},
     "momentum": {"step": {"learning_rate": 1e-4, "momentum": 0.9, "cosine": True}},
     "adam": {"step": {"kind": "adam", "learning_rate": 1e-4}},
     **{name_of(estimator): stateful(estimator) for estimator in ESTIMATORS},

@@ -13,7 +13,7 @@ from comlad.steps import STEPS, DependsOnRounds, Step, StepState
 
 STEPS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sgd", "learning_rate": 0.1},
-    {"kind": "sgd", "learning_rate": 3e-7, "decay": 0.01},
+    {"kind": "sgd", "learning_rate": 3e-7, "inverse_time": 0.01},
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "cosine": True},
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "nesterov": True, "warmup": 5},
     {"kind": "adam", "learning_rate": 0.1, "milestones": [3, 7]},
