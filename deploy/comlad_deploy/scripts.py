@@ -50,7 +50,7 @@ class ScriptFailures:
         devices, is_new = self._experiment.devices, device not in self.devices
         self.devices.add(device)
         left, f = devices.count - len(self.devices), devices.tolerated
-        if not (devices.max_staleness and devices.missing == "late"):  # see `Roster`
+        if not (devices.max_staleness and devices.missing == "slow"):  # see `Roster`
             f = max(f - len(self.devices), 0)
         is_enough = left >= max(devices.required_replies, 2 * f + 1)
         if self.is_strict or not is_enough or self._experiment.aggregator.shortfall(left, f):

@@ -26,7 +26,7 @@ from comlad.wire import (
 )
 from comlad_server._device_claims import Claims
 from comlad_server._dispatch import Dispatcher
-from comlad_server._ending import FinalModel, LateDevices
+from comlad_server._ending import FinalModel, UnnotifiedDevices
 from comlad_server._events import Observer
 from comlad_server._exchanges import Exchange, is_same_key
 from comlad_server._hooks import ServerHook
@@ -55,7 +55,7 @@ class Connections:
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
         self.final = FinalModel()
-        self.late = LateDevices(observe)
+        self.unnotified = UnnotifiedDevices(observe)
         self.slow = SlowDevices(roster.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)
         self._faults = Counter[str]()  # the number announced in the open round, by kind
@@ -206,8 +206,8 @@ class Connections:
         stream.last_reported = round
         if self.final.confirm(stream, round, reports):
             self._changed.set()
-            if self.late.finished is not None:
-                self.late.tell_later(stream)
+            if self.unnotified.finished is not None:
+                self.unnotified.tell_later(stream)
         elif self._open is not None and not self.run_is_over:
             self.claims.add_reports(reports, self._open.plan.round)
 
@@ -342,7 +342,7 @@ class Connections:
 
     def stop(self, reason: str) -> None:
         self._stop_reason = reason
-        self.late.stop()
+        self.unnotified.stop()
         self.emit("stopping", reason=reason)
         self._changed.set()
 
@@ -367,8 +367,8 @@ class Connections:
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
         busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
-        self.late.expect([*self.absent_devices, *busy], encode_finished(rounds))
-        await self.late.tell([x for x in self.streams.values() if not self.final.is_due(x)])
+        self.unnotified.expect([*self.absent_devices, *busy], encode_finished(rounds))
+        await self.unnotified.tell([x for x in self.streams.values() if not self.final.is_due(x)])
 
     @property
     def _open(self) -> OpenRound | None:

@@ -46,7 +46,7 @@ class Dispatcher:
     def open(self, opened: OpenRound, streams: Iterable[Stream], connected: set[int]) -> None:
         """Send a round to the streams that owe no reply, and choose the devices to wait for."""
         self.opened, now = opened, self._clock()
-        opened.inbox.uploads.take_over(self._uploads, opened.cohort.late.keys())
+        opened.inbox.uploads.take_over(self._uploads, opened.cohort.earlier_rounds.keys())
         self._opened_at, self._uploads = now, opened.inbox.uploads
         for exchange in self._exchanges.values() if opened.plan.max_staleness else ():
             if not exchange.is_recent(opened):

@@ -78,7 +78,7 @@ class FinalModel:
         return {"final_model": {"bytes": self._encode()[1].size, **devices}}
 
 
-class LateDevices:
+class UnnotifiedDevices:
     """The devices that do not know yet that the run is over."""
 
     def __init__(self, observe: Observer) -> None:
@@ -119,9 +119,9 @@ class LateDevices:
         self._changed.set()
 
     def told(self, devices: Collection[int]) -> None:
-        if late := sorted(self._devices.intersection(devices)):
-            self._observe({"event": "told", "devices": late})
-            self._devices.difference_update(late)
+        if unnotified := sorted(self._devices.intersection(devices)):
+            self._observe({"event": "told", "devices": unnotified})
+            self._devices.difference_update(unnotified)
         self._changed.set()
 
     def stop(self) -> None:
@@ -130,8 +130,8 @@ class LateDevices:
 
     async def wait(self, seconds: float | None) -> None:
         """Wait until all devices are notified or the time is up; if None, wait for `stop`."""
-        if seconds and (late := sorted(self._devices)):
-            self._observe({"event": "staying", "devices": late, "seconds": seconds})
+        if seconds and (unnotified := sorted(self._devices)):
+            self._observe({"event": "staying", "devices": unnotified, "seconds": seconds})
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while (self._devices or seconds is None) and not self._is_stopped:

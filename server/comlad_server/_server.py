@@ -18,7 +18,7 @@ from comlad.runs import RunReader, Totals, check_steps
 from comlad.session import Session
 from comlad.wire import encode_finished
 from comlad_server._connections import Connections
-from comlad_server._ending import LateDevices
+from comlad_server._ending import UnnotifiedDevices
 from comlad_server._events import EventLog, Observer
 from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
@@ -100,18 +100,18 @@ async def serve(
             await operations.start(server, address)
             for kind in ("already_finished", "finished"):
                 connections.emit(kind, directory=str(out))
-            await _stay(connections.late, options.stay_s, operations)
+            await _stay(connections.unnotified, options.stay_s, operations)
             return finished
         results = Results(out, experiment, resumed, options.resume, overwrite=options.overwrite)
         with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(out, prepared, options.checkpoint_every, results.rounds)
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
-            traffic, late = run.connections.traffic, run.connections.late
+            traffic, unnotified = run.connections.traffic, run.connections.unnotified
             traffic.congestion, traffic.links = congestion, links
             run.service.add_to(server)
             stop.add_done_callback(lambda _: run.stop(stop.result()))
-            stack.callback(late.close)
-            stack.push_async_callback(_stay, late, options.stay_s, operations)
+            stack.callback(unnotified.close)
+            stack.push_async_callback(_stay, unnotified, options.stay_s, operations)
             await operations.start(server, address)
             async with operations.serving_dashboard():
                 summary = await run.run(transport, max_connections)
@@ -125,7 +125,7 @@ def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer)
     connections = Connections(Session(prepared).roster, ServerTotals(count), observe)
     for finding in (each for each in read_findings(out) if each.out):
         connections.roster.ban(finding.device, finding.description, finding.round)
-    connections.late.expect(range(count), encode_finished(rounds))
+    connections.unnotified.expect(range(count), encode_finished(rounds))
     connections.run_is_over = True
     connections.traffic.close((), Totals(0))  # the summary is final
     with suppress(OSError, ValueError):  # devices are then only told that the run is over
@@ -135,11 +135,13 @@ def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer)
     return connections
 
 
-async def _stay(late: LateDevices, seconds: float | None, operations: Operations) -> None:
+async def _stay(
+    unnotified: UnnotifiedDevices, seconds: float | None, operations: Operations
+) -> None:
     """Keep answering late devices after the final results are written."""
-    if late.finished is not None and seconds != 0:
+    if unnotified.finished is not None and seconds != 0:
         await operations.end()
-        await late.wait(seconds)
+        await unnotified.wait(seconds)
 
 
 async def _wait_for_calls() -> None:

@@ -148,11 +148,11 @@ class TrainingService:
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)
         stream = Stream(devices, context.write, context.peer(), join.process_key)
-        stream.wants_model, late = join.wants_model, self._connections.late
-        if late.finished is not None and not self._connections.final.is_due(stream):
+        stream.wants_model, unnotified = join.wants_model, self._connections.unnotified
+        if unnotified.finished is not None and not self._connections.final.is_due(stream):
             with _WHILE_CONNECTED:
-                await context.write(late.finished)
-                late.told(devices)
+                await context.write(unnotified.finished)
+                unnotified.told(devices)
             return
         with self._connections.traffic.counting(stream):
             await self._serve_stream(stream, context, call)

@@ -169,7 +169,7 @@ def test_a_run_resumed_with_a_larger_quorum_is_replayed(tmp_path: Path) -> None:
     assert summary["model_sha256"] == replay(all_four, server.out, 6)
 
 
-@pytest.mark.parametrize(("missing", "trimmed"), [("fault", 0), ("late", 1)])
+@pytest.mark.parametrize(("missing", "trimmed"), [("fault", 0), ("slow", 1)])
 def test_a_run_starts_with_a_quorum(tmp_path: Path, missing: str, trimmed: int) -> None:
     """`missing` decides how many Byzantine devices the aggregator expects among the others."""
     expected = {"quorum": 4, "missing": missing, "tolerate": 1}
@@ -185,7 +185,7 @@ def test_a_run_starts_with_a_quorum(tmp_path: Path, missing: str, trimmed: int) 
 
 
 def test_a_run_with_rejected_replies_is_replayed(tmp_path: Path) -> None:
-    experiment = tables(4, count=5, byzantine=[4], missing="late", deadline_s=PATIENCE_S) | {
+    experiment = tables(4, count=5, byzantine=[4], missing="slow", deadline_s=PATIENCE_S) | {
         "aggregator": {"kind": "trimmed-mean"},
         "attack": {"kind": "sign-flip"},
     }

@@ -27,10 +27,10 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
 
         stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
         stream.tcp = MagicMock(is_remote=True)
-        late = _ending.LateDevices(events.append)
-        late.expect([], b"the end")
-        await late.tell([stream])
-        staying = asyncio.create_task(late.wait(10 * PATIENCE_S))
+        unnotified = _ending.UnnotifiedDevices(events.append)
+        unnotified.expect([], b"the end")
+        await unnotified.tell([stream])
+        staying = asyncio.create_task(unnotified.wait(10 * PATIENCE_S))
         async with asyncio.timeout(PATIENCE_S):
             while not staying.done():
                 await asyncio.sleep(0.01)

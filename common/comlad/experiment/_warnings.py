@@ -60,7 +60,7 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             f"than {f} of them, which no aggregator withstands; increase per_round, or set "
             "devices.max_staleness to aggregate the latest update of every device"
         )
-    honest, waits = devices.count - f, devices.max_staleness and devices.missing == "late"
+    honest, waits = devices.count - f, devices.max_staleness and devices.missing == "slow"
     if waits and (honest <= 2 * f or aggregator.shortfall(honest, f)):
         yield (
             f"[devices] max_staleness: {f} attackers can stop the run by not replying, because the "

@@ -14,16 +14,18 @@ class Cohort:
         round: int,
         count: int,
         participants: tuple[int, ...] | None = None,
-        late: Mapping[int, int] | None = None,
+        earlier_rounds: Mapping[int, int] | None = None,
     ) -> None:
         self.round, self.participants = round, participants  # ascending; None means all devices
-        self.late = dict(late or {})  # the earlier round that each busy device was sent
+        self.earlier_rounds = dict(
+            earlier_rounds or {}
+        )  # the earlier round that each busy device was sent
         self.plans: Mapping[int, RoundPlan] = {}  # of those rounds
         self.devices: Sequence[int] = range(count)  # all that may reply, ascending
         if participants is not None:
-            self.devices = tuple(sorted([*participants, *self.late]))
+            self.devices = tuple(sorted([*participants, *self.earlier_rounds]))
         self.sent = set[int]()  # the devices that were sent this round
-        self.owing = set(self.late)  # the busy devices
+        self.owing = set(self.earlier_rounds)  # the busy devices
         self.arrived = set[int]()  # the devices whose reply has arrived, even an empty one
         self.too_late: dict[int, int] = {}  # the round of each reply that had expired on arrival
         self.missing, self.accepted = set(self.devices), set[int]()
@@ -64,13 +66,13 @@ class Cohort:
 
     def round_of(self, device: int) -> int:
         """The round to which a device's reply belongs."""
-        return self.late.get(device, self.round)
+        return self.earlier_rounds.get(device, self.round)
 
     def free(self, devices: Iterable[int]) -> None:
         """Give up the replies that devices owe. A participant may then be sent this round."""
         for device in self.owing.intersection(devices):
             self.owing.remove(device)
-            if self.late.pop(device, None) is not None and self.participants is not None:
+            if self.earlier_rounds.pop(device, None) is not None and self.participants is not None:
                 self.missing.discard(device)
 
     def accept(self, *devices: int) -> None:

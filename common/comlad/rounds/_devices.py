@@ -49,7 +49,7 @@ class Devices(Validated):
             round by another deadline, "stop" ends the run, and "skip" leaves the model unchanged.
             With `per_round`, "repeat" acts like "skip".
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
-        missing: How a missing device is counted. "late" assumes that it is honest, so f stays as
+        missing: How a missing device is counted. "slow" assumes that it is honest, so f stays as
             high as the aggregator allows. "fault" assumes that it is Byzantine, and lowers f.
         per_round: The number of connected devices that are sampled for each round (default: all).
         max_staleness: A positive value makes rounds asynchronous: the server reuses each device's
@@ -75,7 +75,7 @@ class Devices(Validated):
     quorum: int | None = None
     too_few: Literal["repeat", "stop", "skip"] = "repeat"
     repeats: NonNegativeInt = 10
-    missing: Literal["late", "fault"] = "late"
+    missing: Literal["slow", "fault"] = "slow"
     per_round: int | None = None
     samples: tuple[int, ...] | None = None
     cap: float | None = None

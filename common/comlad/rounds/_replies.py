@@ -44,8 +44,8 @@ class Replies:
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""
-        late = self.cohort.late
-        return self.plans[min(map(self.cohort.round_of, devices))] if late else self.plan
+        earlier_rounds = self.cohort.earlier_rounds
+        return self.plans[min(map(self.cohort.round_of, devices))] if earlier_rounds else self.plan
 
     def accept(self, device: int, values: Buffer, indices: bytes, steps: int = 0) -> None:
         """Accept a single reply, or raise the error that `accept_all` finds."""

@@ -101,11 +101,11 @@ class Roster:
     ) -> Cohort:
         """Draw a round's participants from the free connected devices (default: from all free)."""
         oldest, count = round - self.devices.max_staleness, self.devices.count
-        late = {i: sent for i, sent in self.busy.items() if sent >= oldest}
-        if unavailable := self.departed(round).union(late):
+        earlier_rounds = {i: sent for i, sent in self.busy.items() if sent >= oldest}
+        if unavailable := self.departed(round).union(earlier_rounds):
             connected = {*(range(count) if connected is None else connected)} - unavailable
         participants = draw_participants(self.devices, self._seed, round, connected)
-        self._open = cohort = Cohort(round, count, participants, late)
+        self._open = cohort = Cohort(round, count, participants, earlier_rounds)
         if self.devices.max_staleness:
             cohort.cached = {
                 device: update.round
@@ -147,7 +147,7 @@ class Roster:
         counts = _Counts.of(cohort)
         # Otherwise fast attackers could close the round while they are too many for the aggregator.
         lowers_f = self._expected_byzantine(counts) < self._possible_byzantine(counts)[0]
-        if (lowers_f and self.devices.missing == "late") or self.shortfall(cohort):
+        if (lowers_f and self.devices.missing == "slow") or self.shortfall(cohort):
             return inf
         return self.grace.seconds if cohort.awaits_reply else 0.0
 

@@ -95,12 +95,12 @@ def states_after_round(
     after: DeviceStates,
     server_state: ServerState,
     missing: Collection[int] = (),
-    late: Mapping[int, int] | None = None,
+    earlier_rounds: Mapping[int, int] | None = None,
 ) -> DeviceStates:
     """Choose between the states `before` and `after` the replies, as the server accepted them.
 
     The `missing` devices did not receive the round, so their attack state is rolled back too.
-    `late` is `Cohort.late`.
+    `earlier_rounds` is `Cohort.earlier_rounds`.
     """
     states = {}
     for device, new in after.items():
@@ -109,7 +109,11 @@ def states_after_round(
         next_round = server_state.last_accepted.get(device, LastAccepted()).next_round
         if new is old and next_round:  # the device did not participate, and keeps its state
             continue
-        expected = late[device] + 1 if late and device in late else server_state.round
+        expected = (
+            earlier_rounds[device] + 1
+            if earlier_rounds and device in earlier_rounds
+            else server_state.round
+        )
         if next_round != expected and new.estimator:  # not accepted in this round
             # With Byz-VR-MARINA a device that missed a step starts again without a state.
             states[device] = new.rolled_back(old.estimator if next_round else {})

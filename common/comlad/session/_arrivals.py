@@ -38,7 +38,7 @@ class Network:
         """Send the open round to the free participants among these devices."""
         opened, cohort = self.opened, self.opened.cohort
         drawn = cohort.devices if cohort.participants is None else cohort.participants
-        free = set(devices).intersection(drawn).difference(cohort.sent, cohort.late)
+        free = set(devices).intersection(drawn).difference(cohort.sent, cohort.earlier_rounds)
         processes = self._processes_of(free)
         self.roster.sent(cohort, free, now)
         opened.broadcast.count_simulated(processes, self.models, opened.byte_count)

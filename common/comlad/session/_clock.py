@@ -131,7 +131,7 @@ class SimulatedClock(ArrivalSource):
             each
             for each in processes
             if each not in timeline.exchanges and each not in self._absent
-            if cohort.sent.isdisjoint(each) and cohort.late.keys().isdisjoint(each)
+            if cohort.sent.isdisjoint(each) and cohort.earlier_rounds.keys().isdisjoint(each)
         ]
         if not idle:
             return

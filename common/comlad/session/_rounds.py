@@ -58,7 +58,9 @@ class ClosedRound(NamedTuple):
             excluded=frozenset(cohort.excluded),
             steps=cohort.steps,
             max_staleness=max_staleness,
-            sent=frozenset(cohort.sent | (arrived - cohort.late.keys()) if max_staleness else ()),
+            sent=frozenset(
+                cohort.sent | (arrived - cohort.earlier_rounds.keys()) if max_staleness else ()
+            ),
             arrived={device: cohort.round_of(device) for device in arrived},
             pending=self.pending,
             too_late=cohort.too_late,

@@ -199,7 +199,7 @@ class Session:
         self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
         sites, plan, cohort = None, opened.plan, opened.cohort
         if opened.reports:
-            asked = {*(plan.participants or cohort.devices)}.difference(cohort.late)
+            asked = {*(plan.participants or cohort.devices)}.difference(cohort.earlier_rounds)
             f = self.roster.devices.tolerated_per_round
             sites = self._sites(plan.round, opened.reports, asked, cohort.missing, f)
             self._selection = self._selection.after_sites(plan, sites)
@@ -219,7 +219,7 @@ class Session:
         """Select the reports on x_t of the devices that were asked and are not excluded."""
         valid = {*asked}.difference(self.roster.last_excluded)
         own = {i: each.metrics for i, each in reports.items() if each.round == round and i in valid}
-        late = missing if self.roster.devices.missing == "late" else ()
+        late = missing if self.roster.devices.missing == "slow" else ()
         return SiteEvaluation(own, frozenset(asked).difference(late), f)
 
     def record(

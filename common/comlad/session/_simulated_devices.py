@@ -59,10 +59,10 @@ class SimulatedDevices:
         if opened.plan.last_accepted is not None:
             self._recover(recorded.recovered)
         if self.payloads:
-            self._remember(cohort.late)
-            self._keep(cohort.late.keys() - cohort.recovered)
+            self._remember(cohort.earlier_rounds)
+            self._keep(cohort.earlier_rounds.keys() - cohort.recovered)
         if opened.plan.max_staleness:
-            self.compute(cohort.late.keys() - self.payloads.keys())
+            self.compute(cohort.earlier_rounds.keys() - self.payloads.keys())
         else:  # omniscient attackers need even the devices whose replies will be missing
             self._compute(self.group, opened.plan, self.states)
 
@@ -91,7 +91,7 @@ class SimulatedDevices:
             after.pop(device, None)
         if after:
             missing = set(cohort.devices).difference(cohort.arrived, cohort.rejected)
-            new = states_after_round(self.states, after, state, missing, cohort.late)
+            new = states_after_round(self.states, after, state, missing, cohort.earlier_rounds)
             self.states = {**self.states, **new} if pending else new
         if self._opened.plan.max_staleness:
             self._remember(pending)

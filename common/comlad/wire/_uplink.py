@@ -160,7 +160,7 @@ class Inbox:
         ]
         # The size of a message also depends on the number of its round.
         rounds = map(self.replies.cohort.round_of, range(len(sizes)))
-        keys = [*zip(sizes, rounds, strict=True)] if self.replies.cohort.late else sizes
+        keys = [*zip(sizes, rounds, strict=True)] if self.replies.cohort.earlier_rounds else sizes
         for alike in alike_streams(streams, keys):
             own = [sizes[device] for device in alike[0]]
             parts = [part_size(slot, *size) for slot, size in enumerate(own) if size]

@@ -124,7 +124,7 @@ experiments = st.builds(
         quorum=st.none() | st.integers(1, 11),
         too_few=st.sampled_from(["repeat", "stop", "skip"]),
         repeats=st.integers(0, 10**6),
-        missing=st.sampled_from(["fault", "late"]),
+        missing=st.sampled_from(["fault", "slow"]),
     ),
     problem=st.builds(
         LinearRegression,
@@ -231,7 +231,7 @@ def test_writes_defaults() -> None:
 
     assert written["devices"]["repeats"] == 10
     assert written["devices"]["too_few"] == "repeat"
-    assert written["devices"]["missing"] == "late"
+    assert written["devices"]["missing"] == "slow"
     assert "quorum" not in written["devices"]
     assert written["compressor"]["dtype"] == "float32"
     assert written["aggregator"]["before"] == []

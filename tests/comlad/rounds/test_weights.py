@@ -75,7 +75,7 @@ def test_identical_vectors_are_their_own_aggregate(weights: str) -> None:
 
 @pytest.mark.parametrize(
     ("missing", "rejected", "mean"),
-    [("late", 0, (30 + 2 * 20) / 50), ("fault", 0, 110 / 70), ("late", 1, 110 / 70)],
+    [("slow", 0, (30 + 2 * 20) / 50), ("fault", 0, 110 / 70), ("slow", 1, 110 / 70)],
 )
 def test_only_a_faulty_device_lowers_f(missing: str, rejected: int, mean: float) -> None:
     prepared = weighted(devices={"missing": missing})

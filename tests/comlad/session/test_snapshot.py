@@ -176,7 +176,7 @@ class TestFixedSettings:
             "devices.quorum=3",
             "devices.too_few='skip'",
             "devices.repeats=0",
-            "devices.missing='late'",  # the default, written out
+            "devices.missing='slow'",  # the default, written out
         ],
     )
     def test_omits_the_keys_that_may_change_on_resume(self, assignment: str) -> None:
