@@ -5,7 +5,7 @@ from math import inf
 from typing import Any
 
 from comlad.rounds import Cohort, Roster
-from comlad.session import ArrivalSource, Network
+from comlad.session import ArrivalSource, SimulatedProcesses
 
 
 class Timetable(ArrivalSource):
@@ -15,7 +15,7 @@ class Timetable(ArrivalSource):
         self._seconds = seconds if callable(seconds) else lambda device, _: seconds[device]
         self.now, self._due = 0.0, dict[int, float]()
 
-    def exchange(self, network: Network, cohort: Cohort, roster: Roster) -> None:
+    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
         assert self.now is not None
         start = self.now
         while True:

@@ -30,7 +30,7 @@ from comlad.experiment import (
 from comlad.rounds import process_groups
 from comlad.runs import RoundRecord
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModel
+from comlad_device._downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 
@@ -164,7 +164,7 @@ class LoopbackServer:
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
         if self._prepared.reporting.keys() & {*group}:
-            client.reports, client.final = True, FinalModel()
+            client.reports, client.final = True, FinalModelRequest()
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, ExternalAttack)

@@ -14,7 +14,7 @@ from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
 
 
-class Stream(IntEnum):
+class RandomStream(IntEnum):
     """The server's random streams, which are derived from the run's seed."""
 
     DATA = 0
@@ -47,11 +47,11 @@ class Purpose(IntEnum):
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
 
 
-def run_generator(seed: int, stream: Stream, round: int = 0) -> Generator:
+def run_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:
     return Generator(Philox(SeedSequence(seed, spawn_key=(stream, round))))
 
 
-def run_key(seed: int, stream: Stream, round: int = 0) -> bytes:
+def run_key(seed: int, stream: RandomStream, round: int = 0) -> bytes:
     """The 16-byte key for which `keyed_generator` matches `run_generator`."""
     words = SeedSequence(seed, spawn_key=(stream, round)).generate_state(2, np.uint64)
     return words.astype("<u8").tobytes()
@@ -64,7 +64,7 @@ def keyed_generator(key: bytes) -> Generator:
 
 def device_key(seed: int, device: int) -> bytes:
     """A device's secret 16-byte key. The seed itself would reveal every other device's draws."""
-    return run_key(seed, Stream.DEVICE, device)
+    return run_key(seed, RandomStream.DEVICE, device)
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:

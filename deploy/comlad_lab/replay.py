@@ -33,7 +33,7 @@ _SCRIPT_MEMORY = (
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class ReplayResult:
     equal: bool  # the replay produced the recorded model
     model_sha256: str
     absences: int  # the missing and rejected replies, which the replay also omitted
@@ -53,7 +53,7 @@ class Replay:
         return "; ".join(filter(None, [different, self.decoding, changed, self.limitation]))
 
 
-def replay_run(run: RunReader, data: str | None) -> Replay:
+def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     """Replay a run whose rounds have all been read; `data` is the value of --data."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
@@ -80,7 +80,7 @@ def replay_run(run: RunReader, data: str | None) -> Replay:
         limitation = _SCRIPT_MEMORY
     elif not equal and was_networked and attackers_have_state(experiment):
         limitation = _ATTACKER_MEMORY
-    return Replay(equal, model, absences, sorted(changed), decoding, limitation)
+    return ReplayResult(equal, model, absences, sorted(changed), decoding, limitation)
 
 
 def attackers_have_state(experiment: Experiment) -> bool:

@@ -33,7 +33,7 @@ from comlad.rounds import (
     plan_round,
 )
 from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
-from comlad.session import Replay, Session, Simulation
+from comlad.session import RecordedArrivals, Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
     chained,
@@ -245,7 +245,7 @@ def _replay_server(
     found = {one.device for one in findings if one.out or one.kind == "wrong"}
     auditor = _auditor(session)
     kept, auditor.forced = KeptReplies(auditor), ()
-    replay, replies, wrong = Replay(participation), 0, 0
+    replay, replies, wrong = RecordedArrivals(participation), 0, 0
     for round, each in enumerate(participation):
         opened = session.open_round(replay.begin(round, session.roster).participants)
         opened.cohort.owing = set(each.pending)

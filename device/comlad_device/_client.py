@@ -49,7 +49,7 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
-from comlad_device._downloads import Datasets, FinalModel
+from comlad_device._downloads import Datasets, FinalModelRequest
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget
@@ -100,7 +100,7 @@ class Client:
     simulates_privacy: bool = False
     datasets: Datasets = field(default_factory=Datasets)
     slowdown: Slowdown = field(default_factory=Slowdown)
-    final: FinalModel | None = None  # asks for the final model
+    final: FinalModelRequest | None = None  # asks for the final model
     script: ScriptProcess | None = None  # computes the updates, and gets the final model
     # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
@@ -125,7 +125,7 @@ class Client:
         messages, and a ConfigError to the state files or the ledger.
         """
         if self.script is not None:
-            self.final = self.final or FinalModel()
+            self.final = self.final or FinalModelRequest()
         with ExitStack() as stack:
             stack.callback(self._close_files)
             if self.ledger is not None:

@@ -146,7 +146,7 @@ def _evict(directory: Path, keep: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-class FinalModel:
+class FinalModelRequest:
     """A device process's request for the final model; `directory` is the value of --save.
 
     Raises ConfigError if the directory is not writable, or already contains a model.

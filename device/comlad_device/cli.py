@@ -73,10 +73,10 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _client_with_privacy(options: Namespace) -> "Client":
-    from comlad_device._downloads import FinalModel
+    from comlad_device._downloads import FinalModelRequest
 
     client = honest_client(options)
-    client.final = FinalModel(options.save) if options.save or options.report else None
+    client.final = FinalModelRequest(options.save) if options.save or options.report else None
     client.reports, client.simulates_privacy = options.report, options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
         return client

@@ -14,7 +14,7 @@ from typing import Any
 
 from docs.site.configuration import ARGS_HEADING, parameter_meanings
 
-from comlad.aggregation import RobustAggregator
+from comlad.aggregation import CertifiedAggregator
 from comlad.compression import COMPRESSORS, HasErrorBounds
 from comlad.config import Registry
 from comlad_lab.listing import REGISTRIES, describe_component
@@ -58,7 +58,7 @@ def _kappa_table() -> str:
     settings, rows = [(100, 20), (100, 30), (20, 4)], []
     for kind, component in sorted(REGISTRIES["aggregators"].builtin.items()):
         has_defaults = all(field.default is not MISSING for field in fields(component))
-        if has_defaults and isinstance(aggregator := component(), RobustAggregator):
+        if has_defaults and isinstance(aggregator := component(), CertifiedAggregator):
             kappas = [aggregator.kappa(n, f) for n, f in settings]
             if any(map(math.isfinite, kappas)):
                 rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])

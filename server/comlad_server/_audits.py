@@ -62,7 +62,7 @@ class _Upload:
     is_complete: bool = False
 
 
-class Audits(ServerHook):
+class AuditDriver(ServerHook):
     """Drives an `Auditor` over the network. Bans in the run's `directory` survive a restart."""
 
     def __init__(

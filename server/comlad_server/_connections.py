@@ -26,7 +26,7 @@ from comlad.wire import (
 )
 from comlad_server._device_claims import Claims
 from comlad_server._dispatch import Dispatcher
-from comlad_server._ending import FinalModel, UnnotifiedDevices
+from comlad_server._ending import FinalModelSender, UnnotifiedDevices
 from comlad_server._events import Observer
 from comlad_server._exchanges import Exchange, is_same_key
 from comlad_server._hooks import ServerHook
@@ -54,7 +54,7 @@ class Connections:
         self.ready_devices: set[int] = set()  # the ids of the devices on these streams
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
-        self.final = FinalModel()
+        self.final = FinalModelSender()
         self.unnotified = UnnotifiedDevices(observe)
         self.slow = SlowDevices(roster.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)

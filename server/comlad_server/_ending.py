@@ -24,7 +24,7 @@ _FINISH_S, _FINISH_PER_STREAM_S = 5.0, 0.003
 _POLL_S = 0.05
 
 
-class FinalModel:
+class FinalModelSender:
     """The final model, for the device processes that ask for it."""
 
     def __init__(self) -> None:

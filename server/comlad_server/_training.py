@@ -13,7 +13,7 @@ from comlad.datasets import open_columns
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.session import Session
-from comlad_server._audits import Audits, Rollbacks
+from comlad_server._audits import AuditDriver, Rollbacks
 from comlad_server._connections import Connections
 from comlad_server._deadline import ReplyWait, wait_for_devices, wait_until_startable
 from comlad_server._events import Observer
@@ -45,7 +45,7 @@ class TrainingRun:
         self.connections = connections = Connections(session.roster, results.totals, observe)
         for hook in session.hooks:  # the server's counterpart of each feature that needs I/O
             if isinstance(hook, Auditor):
-                connections.hooks.append(Audits(hook, connections, results.directory, peers))
+                connections.hooks.append(AuditDriver(hook, connections, results.directory, peers))
             elif isinstance(hook, Rollback):
                 connections.hooks.append(Rollbacks(hook, connections))
         if (privacy := experiment.privacy) is not None:

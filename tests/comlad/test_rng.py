@@ -5,7 +5,7 @@ import pytest
 
 from comlad.rng import (
     Purpose,
-    Stream,
+    RandomStream,
     device_generator,
     device_key,
     keyed_numbers,
@@ -17,8 +17,8 @@ KEY = bytes(range(16))
 
 
 def test_server_draws_repeat() -> None:
-    first = run_generator(7, Stream.PLAN, 3).random(5)
-    second = run_generator(7, Stream.PLAN, 3).random(5)
+    first = run_generator(7, RandomStream.PLAN, 3).random(5)
+    second = run_generator(7, RandomStream.PLAN, 3).random(5)
 
     assert first.tobytes() == second.tobytes()
 
@@ -45,7 +45,7 @@ def test_a_restarted_generator_draws_as_a_new_one(drawn: int) -> None:
 
 
 def test_server_draws_differ_between_seeds_streams_and_rounds() -> None:
-    places = list(itertools.product((0, 1), Stream, (0, 1, 2)))
+    places = list(itertools.product((0, 1), RandomStream, (0, 1, 2)))
 
     draws = {run_generator(*place).integers(2**63) for place in places}
 
@@ -85,7 +85,7 @@ def test_device_draws_differ_between_keys(seed: int, device: int) -> None:
 # The same seed gives the same run in every version: these numbers must never change.
 class TestDrawsOfEarlierVersions:
     def test_of_the_server_stay(self) -> None:
-        drawn = [int(run_generator(0, stream, 1).integers(2**32)) for stream in Stream]
+        drawn = [int(run_generator(0, stream, 1).integers(2**32)) for stream in RandomStream]
 
         assert drawn == [
             *(438744794, 1930064927, 3182082491, 81811750),

@@ -31,7 +31,7 @@ from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify
 from comlad_lab.view.watch import status_line
-from comlad_server._audits import Audits
+from comlad_server._audits import AuditDriver
 
 pytestmark = pytest.mark.integration
 
@@ -174,7 +174,7 @@ def test_refuses_a_device_without_audit_support(
 
 def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, loopback_server(ATTACKED, tmp_path) as server:
-        patch.setattr(Audits, "_announce", lambda *_: 1 / 0)
+        patch.setattr(AuditDriver, "_announce", lambda *_: 1 / 0)
         with server.devices([0, 1, 2, 4], [3]), pytest.raises(ZeroDivisionError):
             server.finish()
     assert not read_rounds(server.out)
@@ -202,7 +202,7 @@ def test_revokes_the_key_for_later_runs(
             pytest.MonkeyPatch.context() as patch,
             loopback_server(tables, tmp_path, keys=keys) as server,
         ):
-            patch.setattr(Audits, "_announce", lambda *_: 1 / 0)
+            patch.setattr(AuditDriver, "_announce", lambda *_: 1 / 0)
             with server.devices([0, 1, 2], [3], [4]), pytest.raises(ZeroDivisionError):
                 server.finish()
         shutil.rmtree(server.out / "audits/0-4-key")  # as if it had died before that

@@ -15,7 +15,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModel
+from comlad_device._downloads import FinalModelRequest
 
 pytestmark = pytest.mark.torch
 
@@ -158,7 +158,7 @@ def test_the_best_model_and_a_device_s_copy_include_the_buffers(tmp_path: Path) 
 
     with loopback_server(run, tmp_path) as server:
         client = Client(server.address, (0, 1, 2), code=(FILE.parent,))
-        client.final = FinalModel(tmp_path / "saved")
+        client.final = FinalModelRequest(tmp_path / "saved")
         server.run(client).result(PATIENCE_S)
         assert server.finish()["best"]["rounds"] == ROUNDS
 

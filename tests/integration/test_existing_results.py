@@ -15,7 +15,7 @@ from samples import small
 import comlad
 from comlad.errors import ComladError
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModel
+from comlad_device._downloads import FinalModelRequest
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.cli import main
 from comlad_lab.split import split_data
@@ -298,7 +298,7 @@ def test_a_restarted_server_sends_the_final_model_with_the_reported_scales(tmp_p
     comlad.run(tables, data=data, out=tmp_path / "out", progress=False)
 
     with loopback_server(tables, tmp_path, resume=True, stay_s=PATIENCE_S) as server:
-        final = FinalModel(tmp_path / "saved")
+        final = FinalModelRequest(tmp_path / "saved")
         server.run(Client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
         server.finish()
 
@@ -311,7 +311,7 @@ def test_a_restarted_server_still_refuses_a_banned_device(tmp_path: Path) -> Non
     comlad.run(write_experiment_file(tmp_path, prepared.experiment), out=tmp_path / "out")
 
     with loopback_server(prepared, tmp_path, resume=True, stay_s=PATIENCE_S) as server:
-        client = Client(server.address, (1,), final=FinalModel(tmp_path / "saved"))
+        client = Client(server.address, (1,), final=FinalModelRequest(tmp_path / "saved"))
         with pytest.raises(ServerRefusedError, match="excluded by an audit"):
             server.run(client).result(PATIENCE_S)
 

@@ -18,7 +18,7 @@ from comlad.experiment import HeldOutEvaluator, Prepared, prepare, read_experime
 from comlad.prediction import load_model
 from comlad_device import _downloads, _rpc
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModel
+from comlad_device._downloads import FinalModelRequest
 from comlad_lab.cli import main
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
 
@@ -149,7 +149,7 @@ def test_a_study_uses_site_metrics_if_the_server_has_none(data: str, tmp_path: P
 
 
 def saving(address: str, devices: tuple[int, ...], data: str, directory: Path) -> Client:
-    return Client(address, devices, data=data, final=FinalModel(directory))
+    return Client(address, devices, data=data, final=FinalModelRequest(directory))
 
 
 def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
@@ -176,7 +176,7 @@ def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
         assert "seed" not in (tmp_path / name / "experiment.toml").read_text()
         assert load_model(tmp_path / name).predict(data.format(device=0)).metrics
     with raises("exists", "--save"):
-        FinalModel(tmp_path / "a")
+        FinalModelRequest(tmp_path / "a")
 
 
 def test_a_slow_evaluation_misses_the_summary_but_ends_normally(

@@ -47,7 +47,7 @@ def test_waits_while_the_state_makes_progress(
     connections.roster.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr(_audits, "time", clock)
-    audits = _audits.Audits(auditor, connections, Path("missing"), MagicMock())
+    audits = _audits.AuditDriver(auditor, connections, Path("missing"), MagicMock())
 
     def send(last: bool) -> None:
         chunk = pb.StateChunk(sha256=bytes(32), data=bytes(chunk_bytes), last=last)

@@ -22,10 +22,10 @@ from comlad.aggregation._preaggregators import (
 )
 from comlad.aggregation._protocol import (
     Aggregator,
+    CertifiedAggregator,
     ColumnReducer,
     Context,
     PreAggregator,
-    RobustAggregator,
     SparseAggregator,
     UsesTrustedDevice,
 )
@@ -55,6 +55,7 @@ __all__ = [
     "Bucketing",
     "Bulyan",
     "CenteredClipping",
+    "CertifiedAggregator",
     "Clipping",
     "ColumnReducer",
     "Context",
@@ -73,7 +74,6 @@ __all__ = [
     "NormThresholding",
     "Phocas",
     "PreAggregator",
-    "RobustAggregator",
     "Rows",
     "SparseAggregator",
     "TrimmedMean",

@@ -18,10 +18,10 @@ from comlad.aggregation._krum import Bulyan, MultiKrum
 from comlad.aggregation._preaggregators import Bucketing, Mixing
 from comlad.aggregation._protocol import (
     Aggregator,
+    CertifiedAggregator,
     ColumnReducer,
     Context,
     PreAggregator,
-    RobustAggregator,
     UsesTrustedDevice,
     require_enough,
 )
@@ -162,7 +162,7 @@ class Aggregation:
     def kappa(self, n: int, f: int) -> float:
         """The robustness coefficient κ of the whole chain; infinite if none is proven."""
         if not self.before:
-            return self.rule.kappa(n, f) if isinstance(self.rule, RobustAggregator) else math.inf
+            return self.rule.kappa(n, f) if isinstance(self.rule, CertifiedAggregator) else math.inf
         first: Any = self.before[0]
         kappa = replace(self, before=self.before[1:]).kappa(*first.output_counts(n, f))
         return first.kappa_before(kappa, n, f) if hasattr(first, "kappa_before") else math.inf

@@ -113,7 +113,7 @@ class PreAggregator(Protocol):
 
 
 @runtime_checkable
-class RobustAggregator(Protocol):
+class CertifiedAggregator(Protocol):
     """An aggregator with a proven robustness coefficient κ (Allouah et al., AISTATS 2023).
 
     It is (f, κ)-robust (Definition 2) if every set of n − f vectors, with mean x̄, satisfies

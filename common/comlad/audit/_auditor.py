@@ -22,7 +22,7 @@ from comlad.compression import Buffer
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method, model_checksum
-from comlad.rng import Purpose, Stream, device_generator, restart, run_generator
+from comlad.rng import Purpose, RandomStream, device_generator, restart, run_generator
 from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.runs import AuditRecord, Finding
 
@@ -122,7 +122,7 @@ class Auditor(RoundHook):
         self.heterogeneous = {*(settings.heterogeneous or ())}  # a server adds to this set
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
-        key = run_generator(method.seed, Stream.AUDIT).bytes(16)
+        key = run_generator(method.seed, RandomStream.AUDIT).bytes(16)
         seeded = device_generator(key, Purpose.SAMPLING, 0)
         # Returns the generator for a round's draw. A server replaces it with a secret one.
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)

@@ -25,7 +25,7 @@ from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method
-from comlad.rng import Stream, device_key, run_generator
+from comlad.rng import RandomStream, device_key, run_generator
 from comlad.rounds import DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
@@ -191,7 +191,7 @@ class Verifier:
 
     def _nearby(self, case: Case, shift: int) -> Iterator[_Computed]:
         """Recompute the reply at slightly perturbed models."""
-        rng = run_generator(self._method.seed, Stream.ROUNDING_PROBES, case.assignment.round)
+        rng = run_generator(self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round)
         last = {**(case.before or {}), **case.known}.get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
             states = [case.known] * 2

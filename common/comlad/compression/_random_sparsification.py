@@ -13,7 +13,7 @@ from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._protocol import Draws, Indices, MaskScope, Preserved, alpha_from_delta
 from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
-from comlad.rng import Stream, keyed_numbers, run_generator
+from comlad.rng import RandomStream, keyed_numbers, run_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
 # A mask key consists of bytes that are fixed for the run, followed by the round number.
@@ -154,7 +154,7 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        fixed = run_generator(seed, Stream.ROUND_ROBIN).bytes(_RUN_BYTES)
+        fixed = run_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_BYTES)
         return fixed + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:

@@ -16,7 +16,7 @@ from comlad.datasets._sources import NAMED, read_samples
 from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
 from comlad.errors import ConfigError, listed
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 DEVICES = "devices"  # the value of the key `data` for federated data
 SCALE_KEYS = ("means", "deviations", "label_scale")
@@ -306,7 +306,7 @@ class SampleData(Validated):
         are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
         are_image_classes &= self.classes is not None or not self.accepts_real_labels()
         default: SplitKind = "label" if are_image_classes else "iid"
-        rng = run_generator(seed if self.data_seed is None else self.data_seed, Stream.DATA)
+        rng = run_generator(seed if self.data_seed is None else self.data_seed, RandomStream.DATA)
         return split_samples(
             samples,
             subsets,

@@ -45,7 +45,7 @@ class Setup(NamedTuple):
     has_buffers: bool = False  # known only once the model has been built
 
 
-class Feature(NamedTuple):
+class Condition(NamedTuple):
     """A property of a run: its name in messages, and its test.
 
     `setting` is the key of the error if the feature comes first in a conflict. It is needed only if
@@ -62,11 +62,11 @@ class Feature(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """Feature `a` cannot be combined with feature `b`, or requires it."""
+    """Condition `a` cannot be combined with condition `b`, or requires it."""
 
     kind: str  # "impossible", "not implemented" or "required"
-    a: Feature
-    b: Feature
+    a: Condition
+    b: Condition
     reason: str
     fix: str
 
@@ -87,126 +87,130 @@ def _targets_messages(setup: Setup) -> bool:
     return setup.attack is not None and target == "message"
 
 
-_AUDIT = Feature("[audit]", lambda s: s.audited)
-_PATIENCE = Feature("[evaluation] patience", lambda s: s.evaluation.patience)
-_PRIVACY = Feature("[privacy]", lambda s: s.privacy)
-_PROTECTED = Feature('[privacy] mode = "protected"', lambda s: s.privacy and s.privacy.is_protected)
-_PRIVATE_DATA = Feature(
+_AUDIT = Condition("[audit]", lambda s: s.audited)
+_PATIENCE = Condition("[evaluation] patience", lambda s: s.evaluation.patience)
+_PRIVACY = Condition("[privacy]", lambda s: s.privacy)
+_PROTECTED = Condition(
+    '[privacy] mode = "protected"', lambda s: s.privacy and s.privacy.is_protected
+)
+_PRIVATE_DATA = Condition(
     "[privacy] for the devices' own data",
     lambda s: s.privacy and s.privacy.mode != "simulated" and is_on_devices(s.problem),
     "privacy.mode",
 )
-_OWN_DATA = Feature('[problem] data = "devices"', lambda s: is_on_devices(s.problem))
-_GPU = Feature("a GPU", lambda s: getattr(s.problem, "device", "cpu") != "cpu", "problem.device")
-_ALL_CORES = Feature("[problem] all_cores", lambda s: getattr(s.problem, "all_cores", False))
-_BUFFERS = Feature(
+_OWN_DATA = Condition('[problem] data = "devices"', lambda s: is_on_devices(s.problem))
+_GPU = Condition("a GPU", lambda s: getattr(s.problem, "device", "cpu") != "cpu", "problem.device")
+_ALL_CORES = Condition("[problem] all_cores", lambda s: getattr(s.problem, "all_cores", False))
+_BUFFERS = Condition(
     "a model with BatchNorm statistics or other trained buffers",
     lambda s: s.has_buffers,
     "problem.model",
 )
-_HONEST_SPLIT = Feature(
+_HONEST_SPLIT = Condition(
     '[problem] split_among = "honest"',
     lambda s: getattr(s.problem, "split_among", None) == "honest",
 )
-_WEIGHTS = Feature('[problem] weights = "samples"', lambda s: weights_by_samples(s.problem))
+_WEIGHTS = Condition('[problem] weights = "samples"', lambda s: weights_by_samples(s.problem))
 # Privacy uses allowlists, so a new component is refused until it has been reviewed. A custom
 # problem is checked later, once its objective exists.
-_UNCLIPPED = Feature(
+_UNCLIPPED = Condition(
     "a problem without per-sample gradient clipping",
     lambda s: PROBLEMS.kind_of(s.problem) in PROBLEMS.builtin.keys() - PRIVATE_PROBLEMS,
     "problem.kind",
 )
-_UNREVIEWED = Feature(
+_UNREVIEWED = Condition(
     "a variance-reduced or custom estimator",
     lambda s: ESTIMATORS.kind_of(s.estimator) not in PRIVATE_ESTIMATORS,
     "estimator.kind",
 )
-_SHARED = Feature(
+_SHARED = Condition(
     "[coding] with redundant or redrawn tasks", lambda s: s.coding != Cyclic(1, "fixed"), "coding"
 )
-_UNSHARED = Feature("coding.load = 1 and fixed tasks", lambda s: not _SHARED.applies(s), "coding")
-_DRACO = Feature("DRACO", lambda s: isinstance(s.coding, DecodableCoding))
-_MINIBATCHES = Feature("[sampling] batch_size", lambda s: s.batch_size)
-_LOCAL_STEPS = Feature("[local] steps > 1", lambda s: s.local.steps > 1)
-_BUDGET = Feature("[local] budget_s", lambda s: s.local.budget_s)
-_OPTIMIZER = Feature("[local] optimizer", lambda s: s.local.optimizer)
-_OWN_MODEL = Feature('[estimator] into = "model"', lambda s: keeps_own_model(s.estimator))
-_REPLICATED = Feature(
+_UNSHARED = Condition("coding.load = 1 and fixed tasks", lambda s: not _SHARED.applies(s), "coding")
+_DRACO = Condition("DRACO", lambda s: isinstance(s.coding, DecodableCoding))
+_MINIBATCHES = Condition("[sampling] batch_size", lambda s: s.batch_size)
+_LOCAL_STEPS = Condition("[local] steps > 1", lambda s: s.local.steps > 1)
+_BUDGET = Condition("[local] budget_s", lambda s: s.local.budget_s)
+_OPTIMIZER = Condition("[local] optimizer", lambda s: s.local.optimizer)
+_OWN_MODEL = Condition('[estimator] into = "model"', lambda s: keeps_own_model(s.estimator))
+_REPLICATED = Condition(
     "an estimator whose state the server mirrors", lambda s: s.estimator.replicated
 )
-_ON_MESSAGES = Feature('[attack] replaces = "message"', _targets_messages)
-_STATEFUL = Feature("a stateful estimator", lambda s: any(s.estimator.state_size), "estimator.kind")
-_VARIANCE_REDUCED = Feature(
+_ON_MESSAGES = Condition('[attack] replaces = "message"', _targets_messages)
+_STATEFUL = Condition(
+    "a stateful estimator", lambda s: any(s.estimator.state_size), "estimator.kind"
+)
+_VARIANCE_REDUCED = Condition(
     "a variance-reduced estimator",
     lambda s: s.estimator.uses_last_model or s.estimator.full_round_probability,
     "estimator.kind",
 )
-_MARINA = Feature(
+_MARINA = Condition(
     "byz-vr-marina",
     lambda s: s.estimator.uses_previous or s.estimator.sends_uncompressed(True, False),
 )
-_RANDOM = Feature(
+_RANDOM = Condition(
     "a compressor with per-device randomness",
     lambda s: preserved_structure(s.compressor) == "nothing",
     "compressor",
 )
-_SEEDED = Feature('[compressor] index = "seeded"', lambda s: mask_scope(s.compressor) == "device")
-_TRUSTED = Feature(
+_SEEDED = Condition('[compressor] index = "seeded"', lambda s: mask_scope(s.compressor) == "device")
+_TRUSTED = Condition(
     "an aggregator with a trusted device",
     lambda s: s.aggregator and isinstance(s.aggregator.rule, UsesTrustedDevice),
 )
-_COMMAND = Feature("[attack] command", lambda s: hasattr(s.attack, "command"))
-_OMNISCIENT = Feature(
+_COMMAND = Condition("[attack] command", lambda s: hasattr(s.attack, "command"))
+_OMNISCIENT = Condition(
     "an omniscient attack", lambda s: getattr(s.attack, "uses_honest_vectors", False), "attack.kind"
 )
-_OMNISCIENT_ON_STATE = Feature(
+_OMNISCIENT_ON_STATE = Condition(
     "an omniscient attack on stateful devices",
     lambda s: _OMNISCIENT.applies(s) and StateLayout(s.estimator, s.local.optimizer).on_devices,
 )
-_OMNISCIENT_ON_MESSAGES = Feature(
+_OMNISCIENT_ON_MESSAGES = Condition(
     "an omniscient attack on compressed messages",
     lambda s: _OMNISCIENT.applies(s) and _targets_messages(s),
 )
-_REDRAW = Feature("[devices] redraw", lambda s: s.devices.redraw)
-_PER_ROUND = Feature("[devices] per_round", lambda s: s.devices.per_round)
-_CACHE = Feature("[devices] max_staleness", lambda s: s.devices.max_staleness)
-_AUDITED_STATE = Feature(
+_REDRAW = Condition("[devices] redraw", lambda s: s.devices.redraw)
+_PER_ROUND = Condition("[devices] per_round", lambda s: s.devices.per_round)
+_CACHE = Condition("[devices] max_staleness", lambda s: s.devices.max_staleness)
+_AUDITED_STATE = Condition(
     "[audit] with private device state, such as a momentum",
     lambda s: s.audited and needs_commitments(StateLayout(s.estimator, s.local.optimizer)),
 )
-_INCREMENTS = Feature("ef14", lambda s: isinstance(s.estimator, Ef14))
-_ROSDHB = Feature("rosdhb", lambda s: isinstance(s.estimator, RoSdhb))
-_COMMON_MASK = Feature(
+_INCREMENTS = Condition("ef14", lambda s: isinstance(s.estimator, Ef14))
+_ROSDHB = Condition("rosdhb", lambda s: isinstance(s.estimator, RoSdhb))
+_COMMON_MASK = Condition(
     "a mask that all devices share", lambda s: mask_scope(s.compressor) == "round"
 )
-_SAMPLES = Feature("[devices] samples", lambda s: s.devices.samples)
-_CAP = Feature("[devices] cap", lambda s: s.devices.cap)
-_TOLERATED_WEIGHT = Feature(
+_SAMPLES = Condition("[devices] samples", lambda s: s.devices.samples)
+_CAP = Condition("[devices] cap", lambda s: s.devices.cap)
+_TOLERATED_WEIGHT = Condition(
     "[devices] tolerate as a fraction of the samples",
     lambda s: isinstance(s.devices.tolerate, float) and weights_by_samples(s.problem),
 )
-_GRADIENT_METRICS = Feature("[evaluation] gradients", lambda s: s.evaluation.gradients)
-_SCRIPTS = Feature('[problem] kind = "external"', lambda s: isinstance(s.problem, External))
-_SCRIPT_COMMAND = Feature("[devices] command", lambda s: s.devices.command)
-_LOCAL = Feature("[local]", lambda s: s.local != Local())
-_MODEL_CHANGES = Feature(
+_GRADIENT_METRICS = Condition("[evaluation] gradients", lambda s: s.evaluation.gradients)
+_SCRIPTS = Condition('[problem] kind = "external"', lambda s: isinstance(s.problem, External))
+_SCRIPT_COMMAND = Condition("[devices] command", lambda s: s.devices.command)
+_LOCAL = Condition("[local]", lambda s: s.local != Local())
+_MODEL_CHANGES = Condition(
     "[local] optimizer or a training script", lambda s: _OPTIMIZER.applies(s) or _SCRIPTS.applies(s)
 )
-_ON_DATA = Feature(
+_ON_DATA = Condition(
     "an attack on the data or its gradients",
     lambda s: isinstance(s.attack, PoisonsData) or getattr(s.attack, "uses_gradients", False),
     "attack.kind",
 )
-_SCRIPT_PROCESSES = Feature(
+_SCRIPT_PROCESSES = Condition(
     "training scripts in separate device processes",
     lambda s: _SCRIPTS.applies(s) and s.runner in ("processes", "kubernetes"),
 )
-_UNKNOWN_WEIGHTS = Feature(
+_UNKNOWN_WEIGHTS = Condition(
     "training scripts in asynchronous rounds",
     lambda s: _SCRIPTS.applies(s) and s.devices.max_staleness and not s.devices.samples,
 )
-_INPROCESS = Feature("the in-process engine", lambda s: s.runner == "inprocess")
-_KUBERNETES = Feature("comlad kubernetes", lambda s: s.runner == "kubernetes")
+_INPROCESS = Condition("the in-process engine", lambda s: s.runner == "inprocess")
+_KUBERNETES = Condition("comlad kubernetes", lambda s: s.runner == "kubernetes")
 
 _ONE_GRADIENT = "privacy accounting covers only one gradient per record and round"
 _TWO_MODELS = "it compares the gradients at two models, which local steps do not provide"

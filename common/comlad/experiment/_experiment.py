@@ -19,7 +19,7 @@ from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import External, Problem, Trigger
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 from comlad.rounds import AttackOptions, Devices, byzantine_devices
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -175,7 +175,7 @@ class Experiment:
             return problem.load(devices.count, self.seed)
         data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
-        return data.with_copies(self.byzantine, run_generator(seed, Stream.COPIES))
+        return data.with_copies(self.byzantine, run_generator(seed, RandomStream.COPIES))
 
     def _check_tolerance(self) -> None:
         devices, aggregator, key = self.devices, self.aggregator, "[devices] tolerate"

@@ -31,7 +31,7 @@ from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
 from comlad.problems import FiniteSumObjective, Objective, Pretrained
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 from comlad.runs import SITE_PREFIX
 from comlad.steps import DependsOnRounds
 
@@ -186,7 +186,7 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
 
 def _check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
     """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
-    rng, key = run_generator(0, Stream.DATA), bytes(16)
+    rng, key = run_generator(0, RandomStream.DATA), bytes(16)
     payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
     for data in (payload.value_bytes, payload.index_bytes):
         if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:

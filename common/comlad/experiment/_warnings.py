@@ -13,7 +13,7 @@ from comlad.experiment._features import features_of
 from comlad.experiment._features.local_training import COORDINATE_WISE
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 
 def run_warnings(prepared: Prepared) -> list[str]:
@@ -102,7 +102,7 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
     n, f = experiment.devices.aggregated, experiment.devices.tolerated_per_round
-    rng, width = run_generator(0, Stream.DATA), prepared.method.width
+    rng, width = run_generator(0, RandomStream.DATA), prepared.method.width
     density = first.kept_count(width) / width
     vectors = (rng.random((n, 500)) < density) * 1.0
     vectors[0, 0] = 1  # at least one coordinate is sent

@@ -38,7 +38,7 @@ from comlad.config import has_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
 from comlad.process.memory import recycled, reserve, spooled
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 _Arrays = Mapping[str, NDArray[np.generic]]
 
@@ -249,7 +249,7 @@ class _Decoder(RoundAggregator):
             devices=devices,
             tasks=given.tasks[list(devices)],
             device_count=len(given.tasks),
-            rng=run_generator(given.seed, Stream.DECODING, given.round),
+            rng=run_generator(given.seed, RandomStream.DECODING, given.round),
             state=given.state,
             rounding=self.rounding,
         )

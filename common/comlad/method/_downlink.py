@@ -34,7 +34,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.method._server_optimizer import Stepped
 from comlad.process.memory import patched, recycled
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 _Indices = NDArray[Any]
 
@@ -187,7 +187,10 @@ class DownlinkStage:
         """The stage's state after the server has stepped from `model` in this round."""
         if sent is None:
             return None
-        new, draws = stepped.model, Draws(partial(run_generator, self.seed, Stream.DOWNLINK, round))
+        new, draws = (
+            stepped.model,
+            Draws(partial(run_generator, self.seed, RandomStream.DOWNLINK, round)),
+        )
         if self.settings.keep is not None:
             largest = TopK(self.settings.keep).compress(new - sent.model, draws)
             kept, code, mask_key = largest.indices, largest.index_bytes, b""

@@ -2,6 +2,6 @@
 
 from comlad.network._link import Channel, Link, Outage
 from comlad.network._table import PROFILES, Network
-from comlad.network._timeline import Exchange, Fleet, Timeline
+from comlad.network._timeline import Delivery, Fleet, Timeline
 
-__all__ = ["PROFILES", "Channel", "Exchange", "Fleet", "Link", "Network", "Outage", "Timeline"]
+__all__ = ["PROFILES", "Channel", "Delivery", "Fleet", "Link", "Network", "Outage", "Timeline"]

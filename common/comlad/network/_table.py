@@ -22,7 +22,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 T = TypeVar("T")
 _MIN_QUEUE_MS, _MIN_QUEUE_PACKETS = 100.0, 20
@@ -241,7 +241,7 @@ class Network(_LinkKeys):
 
     def computers(self, count: int, seed: int) -> list[Computer]:
         """The speed and the absences of each device."""
-        normal = run_generator(seed, Stream.SPEEDS).standard_normal(count).tolist()
+        normal = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
         computers, seconds = dict[int, Computer](), dict.fromkeys(range(count), 0.0)
         tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
         tables += [(f"groups.{name}.", group, group.ids()) for name, group in self.groups.items()]

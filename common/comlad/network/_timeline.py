@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from comlad.network._link import Channel, Link, packet_bytes
 from comlad.network._table import Computer, Network
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 
 # A process is identified by the ids of its devices, which share a link.
 Process = tuple[int, ...]
@@ -35,12 +35,14 @@ class Fleet:
 
     def step_seconds(self, round: int) -> list[float]:
         """Each device's time for a local step in a round."""
-        draws = run_generator(self.seed, Stream.JITTER, round).uniform(-1, 1, len(self.computers))
+        draws = run_generator(self.seed, RandomStream.JITTER, round).uniform(
+            -1, 1, len(self.computers)
+        )
         pairs = zip(self.computers, draws.tolist(), strict=True)
         return [self.gradients * each.seconds * (1 + each.jitter * draw) for each, draw in pairs]
 
 
-class Exchange(NamedTuple):
+class Delivery(NamedTuple):
     """A model that was sent to a process, until the server has the reply."""
 
     sent_at: float
@@ -57,11 +59,11 @@ class Timeline:
             Link(*(replace(x, outages=x.outages + server.up.outages) for x in (own.up, own.down)))
             for own in fleet.network.links(len(fleet.computers))
         ]
-        self.exchanges: dict[Process, Exchange] = {}
+        self.exchanges: dict[Process, Delivery] = {}
         self._shared = _SharedChannel(server.down), _SharedChannel(server.up)
         self._events: list[tuple[float, Process, int]] = []  # a heap of the stages that begin
 
-    def start(self, process: Process, exchange: Exchange, model_bytes: int) -> None:
+    def start(self, process: Process, exchange: Delivery, model_bytes: int) -> None:
         """Send a message with the model to an idle process."""
         self.exchanges[process] = exchange
         self._transfer(process, _DOWN, exchange.sent_at, model_bytes)
@@ -103,7 +105,7 @@ class Timeline:
         return {"exchanges": [*self.exchanges.items()], "events": [*self._events], "shared": shared}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self.exchanges = {tuple(ids): Exchange(*each) for ids, each in state["exchanges"]}
+        self.exchanges = {tuple(ids): Delivery(*each) for ids, each in state["exchanges"]}
         self._events = [(time, tuple(ids), stage) for time, ids, stage in state["events"]]
         for shared, (time, served, flows) in zip(self._shared, state["shared"], strict=True):
             shared.flows = [(end, tuple(ids), own_end) for end, ids, own_end in flows]

@@ -10,7 +10,7 @@ from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, t
 from comlad.config import NonNegativeInt, PositiveFloat, PositiveInt32, Validated, require
 from comlad.errors import ConfigError
 from comlad.problems import Objective
-from comlad.rng import Stream, device_key, run_generator
+from comlad.rng import RandomStream, device_key, run_generator
 
 # With partial participation, f is chosen so that a round has more attackers than f with a
 # probability below one in this number.
@@ -229,7 +229,7 @@ class Secrets:
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
     if isinstance(devices.byzantine, tuple):
         return frozenset(devices.byzantine)
-    rng = run_generator(seed, Stream.BYZANTINE, round if devices.redraw else 0)
+    rng = run_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
     return frozenset(rng.permutation(devices.count)[: devices.byzantine].tolist())
 
 
@@ -243,7 +243,9 @@ def draw_participants(
     """
     if devices.per_round is None:
         return None
-    order = run_generator(seed, Stream.PARTICIPANTS, round).permutation(devices.count).tolist()
+    order = (
+        run_generator(seed, RandomStream.PARTICIPANTS, round).permutation(devices.count).tolist()
+    )
     if connected is not None:
         order = [device for device in order if device in connected]
     return tuple(sorted(order[: devices.per_round]))

@@ -12,7 +12,7 @@ from comlad.coding import Coding
 from comlad.estimators import StateVectors, Vector
 from comlad.method import DeviceMethod, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 from comlad.steps import StepState
 
 _Indices = NDArray[np.intp]
@@ -148,7 +148,7 @@ def plan_round(
     method: Method, state: ServerState, participants: _Ids | None = None, max_staleness: int = 0
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
-    rng = run_generator(method.seed, Stream.PLAN, state.round)
+    rng = run_generator(method.seed, RandomStream.PLAN, state.round)
     # The order of the draws is part of the result. `draw_tasks` repeats the first one.
     tasks, drawn = method.coding.draw(method.device_count, rng)
     plan_id = int(rng.integers(2**32))
@@ -181,7 +181,7 @@ def plan_round(
 
 def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
     """Draw T and p_t of a round exactly as `plan_round` does; both have shape (N,)."""
-    return method.coding.draw(method.device_count, run_generator(seed, Stream.PLAN, round))
+    return method.coding.draw(method.device_count, run_generator(seed, RandomStream.PLAN, round))
 
 
 def _contains(ascending: _Ids, device: int) -> bool:

@@ -18,7 +18,7 @@ from comlad.compression import Payload
 from comlad.estimators import Vector, aggregates_messages
 from comlad.method import AggregatorInput, Skipped, is_finite
 from comlad.process.memory import spooled
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 from comlad.rounds._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
 from comlad.rounds._replies import Replies
 from comlad.rounds._roster import Tally, TooFew
@@ -66,7 +66,7 @@ def close_round(
         vectors = replies.collector.take(tally.devices)
         advanced = reconstruct(state, replies, tally.devices, vectors)
     # Created on demand: most aggregators draw only to break ties, if at all.
-    generator = cache(partial(run_generator, method.seed, Stream.AGGREGATION, plan.round))
+    generator = cache(partial(run_generator, method.seed, RandomStream.AGGREGATION, plan.round))
     context = Context(tally.f, generator, tally.devices, state.aggregate, tally.weights)
     context = method.aggregator.aggregation.simplified(context, len(tally.devices))
     given = context, method.seed, plan.round, plan.tasks

@@ -19,7 +19,7 @@ from comlad.config import PositiveInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import Data, Objective, Problem, Trigger
-from comlad.rng import Stream, run_generator
+from comlad.rng import RandomStream, run_generator
 from comlad.rounds import RoundPlan, ServerState
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
@@ -112,7 +112,7 @@ class Evaluation(Validated):
         counts = [int(data.train["sizes"].sum()), *map(len, data.held_out.values())]
         if max(counts) <= self.samples:
             return whole
-        rng = run_generator(seed, Stream.EVALUATION)
+        rng = run_generator(seed, RandomStream.EVALUATION)
         return problem.objective(data.sampled(self.samples, rng))
 
 

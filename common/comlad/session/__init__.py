@@ -1,6 +1,6 @@
 """A whole run: the server's sequence of rounds, its simulation in one process, and snapshots."""
 
-from comlad.session._arrivals import ArrivalSource, Network, Replay
+from comlad.session._arrivals import ArrivalSource, RecordedArrivals, SimulatedProcesses
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best
 from comlad.session._session import Job, Session
@@ -12,10 +12,10 @@ __all__ = [
     "Best",
     "ClosedRound",
     "Job",
-    "Network",
     "OpenRound",
-    "Replay",
+    "RecordedArrivals",
     "Session",
+    "SimulatedProcesses",
     "Simulation",
     "Snapshot",
 ]

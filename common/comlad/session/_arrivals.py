@@ -20,7 +20,7 @@ _UNRESTRICTED = Participation()
 
 
 @dataclass(eq=False)
-class Network:
+class SimulatedProcesses:
     """The simulated processes during one round. Times are simulated seconds since the start."""
 
     opened: OpenRound
@@ -115,7 +115,7 @@ class ArrivalSource:
         """Prepare a round. Its participants are drawn from the result's `participants`, if set."""
         return _UNRESTRICTED
 
-    def exchange(self, network: Network, cohort: Cohort, roster: Roster) -> None:
+    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
         """Send the open round and deliver replies. The round closes when this method returns."""
         network.send(cohort.devices, 0.0)
         network.deliver(cohort.devices, 0.0)
@@ -132,7 +132,7 @@ class ArrivalSource:
         """Continue from a result of `state` that was not empty."""
 
 
-class Replay(ArrivalSource):
+class RecordedArrivals(ArrivalSource):
     """Repeats the arrivals of a recorded run, including any change of [devices] max_staleness."""
 
     is_replay = True
@@ -158,7 +158,7 @@ class Replay(ArrivalSource):
         roster.busy = {i: sent for i, sent in roster.busy.items() if i in late}
         return recorded
 
-    def exchange(self, network: Network, cohort: Cohort, roster: Roster) -> None:
+    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
         recorded = self._rounds[cohort.round]
         network.send(recorded.sent if recorded.max_staleness else cohort.devices, 0.0)
         network.deliver(recorded.accepted(roster.devices.count), 0.0)

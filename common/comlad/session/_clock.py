@@ -12,7 +12,7 @@ from typing import Any
 
 from comlad.errors import RoundError
 from comlad.method import Local
-from comlad.network import Exchange, Fleet, Timeline
+from comlad.network import Delivery, Fleet, Timeline
 from comlad.rounds import (
     COMPUTATION_FACTOR,
     SHORTEST_DEADLINE_S,
@@ -22,7 +22,7 @@ from comlad.rounds import (
     byzantine_devices,
 )
 from comlad.runs import Participation
-from comlad.session._arrivals import ArrivalSource, Network, Process
+from comlad.session._arrivals import ArrivalSource, Process, SimulatedProcesses
 
 # A reply that is due when the round closes must not miss it because of a rounding error.
 _MARGIN_S = 1e-9
@@ -61,7 +61,7 @@ class SimulatedClock(ArrivalSource):
         idle = (each for each in present if each not in self._timeline.exchanges)
         return Participation(participants=tuple(chain(*idle)))
 
-    def exchange(self, network: Network, cohort: Cohort, roster: Roster) -> None:
+    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
         self._network, self._cohort, self._roster = network, cohort, roster
         self._start, self._half_s, self._held = self.now, inf, list[Process]()
         step_seconds = self._fleet.step_seconds(cohort.round)
@@ -145,7 +145,7 @@ class SimulatedClock(ArrivalSource):
                 continue
             down, up = self._network.message_bytes(process)
             seconds = max(self._compute_s[i] for i in process if i in cohort.sent)
-            timeline.start(process, Exchange(self.now, seconds, up), down)
+            timeline.start(process, Delivery(self.now, seconds, up), down)
         if first:
             self._deliver(dict.fromkeys(first, self.now))
 

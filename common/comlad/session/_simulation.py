@@ -11,7 +11,7 @@ from comlad.audit import Auditor, CommittedStates
 from comlad.errors import RoundError
 from comlad.rounds import process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
-from comlad.session._arrivals import ArrivalSource, Network, Process, Replay
+from comlad.session._arrivals import ArrivalSource, Process, RecordedArrivals, SimulatedProcesses
 from comlad.session._clock import SimulatedClock
 from comlad.session._rounds import ClosedRound
 from comlad.session._session import Job, Session
@@ -61,7 +61,7 @@ class Simulation:
         self._processes = processes = [*honest, *byzantine]
         self._process_of = {device: process for process in processes for device in process}
         if participation is not None:
-            arrivals = Replay(participation)
+            arrivals = RecordedArrivals(participation)
         elif arrivals is None and fleet is not None:
             arrivals = SimulatedClock(fleet, processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
@@ -99,7 +99,9 @@ class Simulation:
         opened.cohort.samples = self._samples
         self._devices.open(opened, recorded)
         processes, models = self._processes, self._models
-        network = Network(opened, roster, self._devices, processes, models, source.is_replay)
+        network = SimulatedProcesses(
+            opened, roster, self._devices, processes, models, source.is_replay
+        )
         source.exchange(network, opened.cohort, roster)
         network.finish()
         if self._samples and recorded.samples:  # devices that never joined have claimed nothing

@@ -19,7 +19,7 @@ from comlad.experiment import Prepared, Setup, check_compatibility
 from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
 from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Pretrained, Problem, Trigger
-from comlad.rng import Stream, device_key, run_key
+from comlad.rng import RandomStream, device_key, run_key
 from comlad.rounds import (
     Arithmetic,
     ArithmeticProbe,
@@ -208,7 +208,7 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
         if prepared.shares_initial_model:
-            welcome.initial_key = run_key(experiment.seed, Stream.INITIAL)
+            welcome.initial_key = run_key(experiment.seed, RandomStream.INITIAL)
     return welcome
 
 

@@ -22,8 +22,8 @@ from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Vector
 from comlad.experiment import Experiment, Prepared, read_experiment
 from comlad.method import Skipped
-from comlad.network import Exchange, Timeline
-from comlad.rng import Stream, run_generator
+from comlad.network import Delivery, Timeline
+from comlad.rng import RandomStream, run_generator
 from comlad.rounds import (
     DeviceState,
     ServerState,
@@ -111,7 +111,7 @@ def run_fedbuff(prepared: Prepared, settings: FedBuff) -> RunResult:
             break
         exponent, round = settings.staleness_exponent, state.round
         vectors = np.array([vector / (1 + round - sent) ** exponent for sent, vector in buffer])
-        rng = run_generator(experiment.seed, Stream.AGGREGATION, round)
+        rng = run_generator(experiment.seed, RandomStream.AGGREGATION, round)
         context = Context(settings.tolerated(experiment), rng, previous=state.aggregate)
         aggregate = experiment.aggregator(vectors, context)
         step = prepared.method.optimizer(
@@ -204,4 +204,4 @@ class _Devices:
             self._arrived.append(device)
         else:
             seconds = fleet.step_seconds(plan.round)[device] * fleet.steps
-            self._timeline.start((device,), Exchange(self.now, seconds, up), down)
+            self._timeline.start((device,), Delivery(self.now, seconds, up), down)

@@ -22,7 +22,7 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import to_json
 from comlad_lab.study._tuning import Choices
-from comlad_lab.study._workers import Job
+from comlad_lab.study._workers import RunJob
 from comlad_lab.tables import Table
 
 # The function that draws each figure of a table, and how to read the figure.
@@ -248,7 +248,7 @@ def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
         title = ", ".join([*(variant.labels[axis] for axis in axes), f"seed {study.seeds[0]}"])
         if title not in panels and results.runs[tuple(variant.labels.values())][0].has_begun:
             tables, data = study.run_of(variant, study.seeds[0])
-            prepared = Job("", title, tables, study.directory, study.engine, data=data).prepare()
+            prepared = RunJob("", title, tables, study.directory, study.engine, data=data).prepare()
             panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels
 

@@ -23,7 +23,7 @@ from comlad_lab.study._fedbuff import FEDBUFF_WARNING, read_variant
 from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
-from comlad_lab.study._workers import Job, Submit, dask_cluster, run_jobs, worker_processes
+from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class Runner:
         self._variants = {tuple(each.labels.values()): each for each in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._digest = cache(sha256_of)  # many runs share their data
-        self._planned: dict[tuple[str, ...], list[Job]] = {}
+        self._planned: dict[tuple[str, ...], list[RunJob]] = {}
         self._invalid: dict[tuple[str, ...], ConfigError] = {}
         for labels, variant in self._variants.items():
             try:
@@ -81,7 +81,7 @@ class Runner:
             raise ConfigError(f"{self._variants[labels]}: {first}", key=first.key, code=first.code)
         self.jobs = [job for jobs in self._planned.values() for job in jobs]
 
-    def _plan(self, variant: Variant, seed: int) -> Job:
+    def _plan(self, variant: Variant, seed: int) -> RunJob:
         study, engine = self._study, self._study.engine
         name = f"{variant}, seed {seed}"
         tables, data = study.run_of(variant, seed)
@@ -95,7 +95,7 @@ class Runner:
         for warning in warnings:
             self._warnings.setdefault(warning, variant)
         kept = self._directory / key if self._options.keep_runs else None
-        return Job(key, name, tables, study.directory, engine, data, kept, study.report)
+        return RunJob(key, name, tables, study.directory, engine, data, kept, study.report)
 
     def load_cached(self) -> dict[str, RunResult]:
         """The cached results by key; raises ConfigError if the study names an unknown metric."""
@@ -151,7 +151,7 @@ class Runner:
             runs[labels] = [RunResult(failure=str(error)) for _ in self._study.seeds]
         return StudyResults(self._study, {labels: runs[labels] for labels in self._variants})
 
-    def _compute(self, jobs: Sequence[Job], finished: int) -> dict[str, RunResult]:
+    def _compute(self, jobs: Sequence[RunJob], finished: int) -> dict[str, RunResult]:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
         if any("network" in job.tables and job.engine == "processes" for job in jobs):
             check_requirements()
@@ -205,7 +205,7 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
     return found
 
 
-def _try(job: Job) -> tuple[list[str], str | None]:
+def _try(job: RunJob) -> tuple[list[str], str | None]:
     """Load a run's data; return the names of its metrics, or the reason why it cannot start."""
     try:
         prepared = job.prepare()

@@ -35,7 +35,7 @@ from comlad_server.result_files import versions
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class RunJob:
     """One run of a study, identified by its `result_key`."""
 
     key: str
@@ -59,12 +59,12 @@ class Job:
         return prepared
 
 
-Submit = Callable[[Job], "Future[RunResult]"]
+Submit = Callable[[RunJob], "Future[RunResult]"]
 
 _MAIN_LOCK = Lock()
 
 
-def compute(job: Job) -> RunResult:
+def compute(job: RunJob) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
         experiment, fedbuff = read_variant(job.tables, job.directory, job.engine)
@@ -118,7 +118,7 @@ def _simulate(prepared: Prepared) -> RunResult:
     return evaluations.result(session.summary("inprocess", 0.0, versions()))
 
 
-def _run_networked(prepared: Prepared, job: Job) -> RunResult:
+def _run_networked(prepared: Prepared, job: RunJob) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
         # Overwriting is safe: a job runs only if it has no stored result.
@@ -126,7 +126,7 @@ def _run_networked(prepared: Prepared, job: Job) -> RunResult:
         return read_run(directory)[1]
 
 
-def run_jobs(submit: Submit, jobs: Sequence[Job]) -> Iterator[tuple[Job, RunResult]]:
+def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:
     futures = {submit(job): job for job in jobs}
     for future in as_completed(futures):
         try:
@@ -154,7 +154,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
         own.pool = ProcessPoolExecutor(1, context, _set_up_worker, (own.cores,))
         pools.enter_context(own.pool)
 
-    def compute_in_process(job: Job) -> RunResult:
+    def compute_in_process(job: RunJob) -> RunResult:
         for _ in range(2):
             try:
                 with _main_hidden():  # the first job of a pool starts its process
@@ -229,7 +229,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
             executor.shutdown(wait=False)  # cancels the remaining jobs after an exception
 
 
-def _compute_in_thread(job: Job) -> RunResult:
+def _compute_in_thread(job: RunJob) -> RunResult:
     """The entry point on a Dask worker, which runs several jobs in threads."""
     keep_freed_memory()
     threadpool_limits(1)  # permanently, or `compute` would lift the limit for the other threads

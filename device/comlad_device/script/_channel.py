@@ -35,14 +35,14 @@ class Message(NamedTuple):
     vectors: Sequence[Array] = ()
 
 
-class Channel:
+class ScriptChannel:
     """One end of the channel. Sending and receiving raise OSError or EOFError once it is closed."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     @classmethod
-    def connect(cls, invitation: str) -> "Channel":
+    def connect(cls, invitation: str) -> "ScriptChannel":
         key, _, address = invitation.partition(" ")
         place = json.loads(address)  # a path, or a host and a port without Unix sockets
         place = place if isinstance(place, str) else tuple(place)

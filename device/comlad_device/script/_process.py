@@ -15,7 +15,7 @@ from comlad.errors import ComladError, ConfigError
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.problems import ExternalObjective
 from comlad.tensors import Array
-from comlad_device.script._channel import INVITATION, Channel, Message, listen
+from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 
 _GRACE_S = 5.0  # between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
@@ -41,7 +41,7 @@ class ScriptProcess:
         self.failure: Future[str] = Future()
         self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
         self._listener, invitation = listen()
-        self._channel: Channel | None = None
+        self._channel: ScriptChannel | None = None
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None
@@ -158,7 +158,7 @@ class ScriptProcess:
         reason = "the script exited before the run was over"
         try:
             with self._listener:
-                self._channel = Channel(self._listener.accept())
+                self._channel = ScriptChannel(self._listener.accept())
             while (message := self._channel.receive()).event != "error":
                 self._inbox.put(message)
             reason = message.fields["reason"]

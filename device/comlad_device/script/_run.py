@@ -15,7 +15,7 @@ from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, named_numbers, total_size, views
 from comlad.wire import check_metrics
-from comlad_device.script._channel import INVITATION, Channel, Message
+from comlad_device.script._channel import INVITATION, Message, ScriptChannel
 from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
@@ -256,7 +256,7 @@ def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict
     return merged
 
 
-def _connect(cleanup: ExitStack) -> Channel:
+def _connect(cleanup: ExitStack) -> ScriptChannel:
     """Connect to the process that has started this script, or start a comlad-device."""
     # A script's own child processes must not inherit the invitation.
     if not (invitation := os.environ.pop(INVITATION, "")):
@@ -268,7 +268,7 @@ def _connect(cleanup: ExitStack) -> Channel:
         with process.stdout:
             if not (invitation := process.stdout.readline().decode().strip()):
                 raise ComladError("comlad-device could not be started; see its message above")
-    channel = Channel.connect(invitation)
+    channel = ScriptChannel.connect(invitation)
     cleanup.callback(channel.close)
     if hasattr(os, "register_at_fork"):  # otherwise workers keep a killed script's channel open
         os.register_at_fork(after_in_child=channel.close)

@@ -23,7 +23,7 @@ from aiohttp import web
 
 from comlad.errors import ComladError, describe_exception
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._views import View, Views
+from comlad_server.dashboard._views import RunView, Views
 
 _MAX_CONNECTIONS = 64
 _MAX_STREAMS = 16
@@ -154,7 +154,7 @@ class DashboardServer:
         return response
 
     async def _stream(
-        self, request: web.BaseRequest, client: "_Connection", view: View
+        self, request: web.BaseRequest, client: "_Connection", view: RunView
     ) -> web.StreamResponse:
         if self.streams >= _MAX_STREAMS:
             return _text(503, f"the dashboard is already open in {_MAX_STREAMS} tabs; close one")

@@ -52,8 +52,8 @@ class Views:
         self._list = b""
         self._entries: dict[Path, tuple[tuple[int, ...], _Entry]] = {}
 
-        def new_view(id: str, directory: Path) -> View:
-            return View(id, directory, status if directory == live else lambda: None, is_over)
+        def new_view(id: str, directory: Path) -> RunView:
+            return RunView(id, directory, status if directory == live else lambda: None, is_over)
 
         self._view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
 
@@ -63,7 +63,7 @@ class Views:
             self._refresh()
             return self._list
 
-    def find(self, id: str) -> "View | None":
+    def find(self, id: str) -> "RunView | None":
         with self._lock:
             if id not in self._runs:
                 self._refresh()
@@ -94,7 +94,7 @@ class Views:
         self._next_refresh_s = _next_refresh(started_s)
 
 
-class View:
+class RunView:
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
         self._id, self._status, self._is_over = id, status, is_over
         self._contents = RunContents(directory)
@@ -140,7 +140,7 @@ def _next_refresh(started_s: float) -> float:
 
 
 def _summary_entry(directory: Path) -> _Entry | None:
-    """Like `View.entry`, but from the summary alone; None if the run has not ended."""
+    """Like `RunView.entry`, but from the summary alone; None if the run has not ended."""
     if (summary := read_summary(directory)) is None:
         return None
     return {

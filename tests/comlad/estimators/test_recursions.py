@@ -15,7 +15,7 @@ from comlad.compression import Draws
 from comlad.estimators import ESTIMATORS, LocalGradient, WorkerMomentum
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
-from comlad.rng import Purpose, Stream, device_generator, device_key, run_generator
+from comlad.rng import Purpose, RandomStream, device_generator, device_key, run_generator
 
 ROUNDS, DEVICES, DIMENSION, KEEP, RATE, SEED = 80, 4, 30, 6, 0.05, 3
 
@@ -116,7 +116,7 @@ def is_full_round(estimator: dict[str, Any], t: int) -> bool:
 
 def draws_of_the_plan(t: int) -> Generator:
     """The server's random draws of a round, after it has drawn the plan's id."""
-    rng = run_generator(SEED, Stream.PLAN, t)
+    rng = run_generator(SEED, RandomStream.PLAN, t)
     rng.integers(2**32)
     return rng
 

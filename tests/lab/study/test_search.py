@@ -14,9 +14,9 @@ from comlad.attacks import ATTACKS
 from comlad.errors import ErrorCode
 from comlad_lab.study import Report, RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._result_tables import search_rows
-from comlad_lab.study._workers import Job
+from comlad_lab.study._workers import RunJob
 
-Outcome = Callable[[Job], RunResult]
+Outcome = Callable[[RunJob], RunResult]
 Searching = Callable[..., StudyResults]
 
 
@@ -60,7 +60,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
 
 
 def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
-    def outcome(job: Job) -> RunResult:
+    def outcome(job: RunJob) -> RunResult:
         z = job.tables["attack"].get("z", 1000)
         return result(accuracy=[0, abs(math.log(z / 3))])
 
@@ -81,7 +81,7 @@ def test_varies_the_schedule_only_against_audits(search: Searching) -> None:
 def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -> None:
     first: list[int] = []
 
-    def outcome(job: Job) -> RunResult:
+    def outcome(job: RunJob) -> RunResult:
         first.append(job.tables["seed"])
         kind, is_first = job.tables["attack"]["kind"], job.tables["seed"] == first[0]
         return result(loss=[1, 5 if kind == "zero" else 6 * (kind == "shift" and is_first)])
@@ -102,7 +102,7 @@ def test_attacks_the_value_of_the_table_and_skips_a_baseline(search: Searching) 
     attacked = {}
     baseline = { devices.byzantine = 0 }"""
 
-    def outcome(job: Job) -> RunResult:
+    def outcome(job: RunJob) -> RunResult:
         loss = [1, 9, 0] if job.tables["attack"]["kind"] == "zero" else [1, 1, 1]
         return result(loss=loss, accuracy=[1, 1, 1])
 
@@ -133,7 +133,7 @@ def test_starts_from_the_attacks_of_the_file_with_the_tuned_parameter(search: Se
     step = { slow = {}, fast = { step.learning_rate = 0.5 } }
     attack = { own = { attack.factor = -7.0 } }"""
 
-    def outcome(job: Job) -> RunResult:
+    def outcome(job: RunJob) -> RunResult:
         factor, rate = job.tables["attack"].get("factor", 0), job.tables["step"]["learning_rate"]
         return result(loss=[1, -factor / rate])
 

@@ -14,7 +14,7 @@ from comlad.experiment import read_experiment
 from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._file import read_study
 from comlad_lab.study._run_result import load_result, result_key, save_result, to_json
-from comlad_lab.study._workers import Job, compute, run_jobs, worker_processes
+from comlad_lab.study._workers import RunJob, compute, run_jobs, worker_processes
 
 # An aggregator that kills the first process that calls it.
 FATAL_ONCE = """
@@ -37,9 +37,9 @@ class FatalOnce:
 TABLES = tomllib.loads(EXPERIMENT)["experiment"]
 
 
-def job(tables: Mapping[str, Any], engine: str = "inprocess") -> Job:
+def job(tables: Mapping[str, Any], engine: str = "inprocess") -> RunJob:
     key = result_key(read_experiment(tables), engine)
-    return Job(key, "", tables, Path(), engine)
+    return RunJob(key, "", tables, Path(), engine)
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_reads_other_data_with_each_seed(tmp_path: Path) -> None:
 def test_refuses_to_run_another_experiment_than_planned() -> None:
     planned = job(TABLES)
 
-    found = compute(Job(planned.key, "", {**TABLES, "rounds": 5}, Path(), "inprocess"))
+    found = compute(RunJob(planned.key, "", {**TABLES, "rounds": 5}, Path(), "inprocess"))
 
     assert not found.has_begun
     assert found.failure is not None
