@@ -39,7 +39,8 @@ def main() -> None:
 
 def _byzfl_accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
     experiment = read_experiment(tables)
-    f, data = experiment.devices.byzantine_count, experiment.problem.load(1, seed)
+    f = experiment.devices.byzantine_count
+    data = experiment.problem.load(1, seed)
     import_module("byzfl.utils.misc").set_random_seed(seed)
     split = {
         "data_distribution_name": "gamma_similarity_niid",

@@ -12,7 +12,9 @@ from bench.harness import Rows, median_seconds
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 from comlad.config import with_assignments
 
-_COUNT, _F, _DIMENSION = 20, 4, 10**5
+_COUNT = 20
+_F = 4
+_DIMENSION = 10**5
 _WEISZFELD = "iterations = 3, smoothing = 0.1, start = zero"
 # Each aggregator's kind and settings, and ByzFL's equivalent class and parameters, if any.
 _CASES: dict[str, tuple[str, dict[str, Any]] | None] = {

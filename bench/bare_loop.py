@@ -32,7 +32,8 @@ def _device_main(port: int, up: int) -> None:
 
 
 async def _serve(message: bytes, up: int, devices: int, rounds: int) -> float:
-    barrier, ends = asyncio.Barrier(devices), []
+    barrier = asyncio.Barrier(devices)
+    ends = []
 
     async def train(_: object, stream: Any) -> None:
         buffer = bytearray()
@@ -45,7 +46,8 @@ async def _serve(message: bytes, up: int, devices: int, rounds: int) -> float:
     server = grpc.aio.server()
     handlers: Any = {"Train": grpc.stream_stream_rpc_method_handler(train)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Loop", handlers)])
-    port, loop = server.add_insecure_port("127.0.0.1:0"), asyncio.get_running_loop()
+    port = server.add_insecure_port("127.0.0.1:0")
+    loop = asyncio.get_running_loop()
     await server.start()
     with ProcessPoolExecutor(devices, get_context("spawn")) as pool:
         clients = [loop.run_in_executor(pool, _device_main, port, up) for _ in range(devices)]

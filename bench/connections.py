@@ -17,8 +17,11 @@ from bench.harness import Rows, peak_memory, serving
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import PROTOCOL
 
-_ROUNDS, _KEPT, _REJOINS = 5, 100, 100
-_TRAIN, _FETCH = "/comlad.v1.TrainingService/Train", "/comlad.v1.TrainingService/FetchDataset"
+_ROUNDS = 5
+_KEPT = 100
+_REJOINS = 100
+_TRAIN = "/comlad.v1.TrainingService/Train"
+_FETCH = "/comlad.v1.TrainingService/FetchDataset"
 
 
 def measure() -> Rows:
@@ -42,7 +45,8 @@ def measure_run(count: int, problem: str, dimension: int) -> list[float]:
         "step": {"learning_rate": 1e-9},
     }
     with serving(tables, "--checkpoint-every=0") as server:
-        port, connecting = int(server.address.rpartition(":")[2]), asyncio.Semaphore(100)
+        port = int(server.address.rpartition(":")[2])
+        connecting = asyncio.Semaphore(100)
         devices = [_Device(i, port, connecting) for i in range(count)]
         results = asyncio.run(_phases(server.process, devices))
         if server.process.wait():
@@ -51,7 +55,8 @@ def measure_run(count: int, problem: str, dimension: int) -> list[float]:
 
 
 async def _phases(server: psutil.Process, devices: Sequence["_Device"]) -> list[float]:
-    count, memory = len(devices), server.memory_info().rss
+    count = len(devices)
+    memory = server.memory_info().rss
 
     async def cpu_ms(steps: Iterable[Awaitable[None]], per: int = count) -> float:
         before = await _cpu_when_idle(server)
@@ -94,7 +99,8 @@ class _Device:
 
     def __init__(self, id: int, port: int, connecting: asyncio.Semaphore) -> None:
         self._join = pb.TrainRequest(join=pb.Join(device_ids=[id], protocol=PROTOCOL))
-        self._port, self._connecting = port, connecting
+        self._port = port
+        self._connecting = connecting
 
     async def join(self) -> None:
         """Join, fetch the dataset, send Ready and receive a Round; retry if the server is busy."""
@@ -138,7 +144,8 @@ class _Device:
                 response = pb.TrainResponse.FromString(b"".join(chunks))
             if response.HasField("rejection"):
                 raise RuntimeError(response.rejection.reason)
-            round, part = response.round, pb.DevicePart(values=bytes(4 * _KEPT))
+            round = response.round
+            part = pb.DevicePart(values=bytes(4 * _KEPT))
             self._reply = pb.Reply(round=round.round, plan_id=round.plan_id, parts=[part])
             return response
         raise ConnectionError("the server ended the stream")

@@ -49,7 +49,8 @@ def measure_audits() -> Rows:
     yield "", "ms per round without", "ms per round with", "ratio"
     for name, tables, per_process in ("digits", _DIGITS, 1), ("cnn", _CNN, 7):
         for engine in ("inprocess", "processes"):
-            milliseconds, in_process = [0.0, 0.0], engine == "inprocess"
+            milliseconds = [0.0, 0.0]
+            in_process = engine == "inprocess"
             for audited in (False, True, True, False):
                 each = tables | ({"audit": {"per_round": 1}} if audited else {})
                 summary = comlad.run(each).summary if in_process else run(each, per_process)
@@ -95,7 +96,8 @@ def _round_over_grpc(tables: dict[str, Any]) -> float:
 
 def _gradients(name: str, count: int = 512) -> Iterator[Callable[[], object]]:
     """Functions that compute a network's gradient, without and with clipping."""
-    rng, first = np.random.default_rng(0), np.zeros(1, np.intp)
+    rng = np.random.default_rng(0)
+    first = np.zeros(1, np.intp)
     images = rng.integers(256, size=(count, 28, 28), dtype=np.uint8)
     data = Data({"features": images, "labels": np.arange(count) % 10, "sizes": np.array([count])})
     objective: Any = Torch(model=name, device="cpu").objective(data)

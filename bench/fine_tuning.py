@@ -17,8 +17,12 @@ from transformers import AutoModelForCausalLM
 
 from bench.harness import Rows, WatchedServer, run
 
-_MODEL, _DEVICES, _ROUNDS, _TOKENS = "distilbert/distilgpt2", 2, 5, 8
-_RATE, _MOMENTUM = 1e-4, 0.9
+_MODEL = "distilbert/distilgpt2"
+_DEVICES = 2
+_ROUNDS = 5
+_TOKENS = 8
+_RATE = 1e-4
+_MOMENTUM = 0.9
 _PROBLEM = {"kind": "language-model", "model": _MODEL, "length": _TOKENS}
 _DENSE = {
     "aggregator": {"kind": "mean"},
@@ -64,10 +68,12 @@ def _baseline(directory: Path, rank: int) -> tuple[float, float, float]:
     module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()
     vector_to_parameters(model, module.parameters())  # the parameters become views of `model`
-    meeting, devices = (directory / "gloo").as_uri(), range(1, _DEVICES + 1)
+    meeting = (directory / "gloo").as_uri()
+    devices = range(1, _DEVICES + 1)
     timeout = timedelta(seconds=60)  # by default, one failure blocks the others for 30 minutes
     distributed.init_process_group("gloo", meeting, timeout, rank=rank, world_size=_DEVICES + 1)
-    vectors, cpu = torch.empty(_DEVICES, len(model)), []
+    vectors = torch.empty(_DEVICES, len(model))
+    cpu = []
     optimizer = torch.optim.SGD([model], _RATE, _MOMENTUM, nesterov=True)
     for _ in range(_ROUNDS):
         if rank:

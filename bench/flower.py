@@ -23,8 +23,10 @@ from bench.flower_app.task import build_model
 from bench.harness import Rows, describe_machine, markdown
 from comlad.datasets import read_samples
 
-APP, SITES = Path(__file__).with_name("flower_app"), 3
-_ACCURACIES, _SEED = (0.84, 0.87), 0
+APP = Path(__file__).with_name("flower_app")
+SITES = 3
+_ACCURACIES = (0.84, 0.87)
+_SEED = 0
 _DOWNLOAD = "-with-download"
 # The rounds of each system: "flower" or a preset.
 _ROUNDS = {"flower": 11, "fedavg": 11}
@@ -59,7 +61,8 @@ def measure() -> Rows:
 async def _train(system: str, rounds: int, directory: Path) -> Traffic:
     os.environ.update(BENCH_DIRECTORY=str(directory), OMP_NUM_THREADS="1", COMLAD_CACHE="none")
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    port, traffic = _free_port(), Traffic()
+    port = _free_port()
+    traffic = Traffic()
     relay = await _start_relay(port, traffic)
     address = f"127.0.0.1:{relay.sockets[0].getsockname()[1]}"
     if system == "flower":
@@ -121,7 +124,8 @@ async def _start_relay(port: int, traffic: Traffic) -> asyncio.Server:
 
 def _write_data(directory: Path) -> None:
     samples = read_samples("fashion-mnist")
-    test, order = samples.test_set(), np.random.default_rng(_SEED).permutation(60_000)
+    test = samples.test_set()
+    order = np.random.default_rng(_SEED).permutation(60_000)
     parts = {f"site-{site}": (samples, order[site::SITES]) for site in range(SITES)}
     for name, (source, rows) in (parts | {"test": (test, np.arange(10_000))}).items():
         pixels = source.features[rows].reshape(len(rows), -1) / np.float32(255)

@@ -62,7 +62,8 @@ def run(
     options: tuple[str, ...] = ("--checkpoint-every", "0"),
 ) -> dict[str, Any]:
     """Run an experiment and return its summary; `options` are passed to comlad-server."""
-    prepared, watch = prepare(read_experiment(tables)), (server or WatchedServer()).observe
+    prepared = prepare(read_experiment(tables))
+    watch = (server or WatchedServer()).observe
     with TemporaryDirectory() as directory:
         work = run_processes(prepared, Path(directory), per_process, watch, server_options=options)
         summary = asyncio.run(work)
@@ -77,7 +78,8 @@ def run(
 @contextmanager
 def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
     """Run a server without devices until the block ends."""
-    experiment, server = read_experiment(tables), WatchedServer()
+    experiment = read_experiment(tables)
+    server = WatchedServer()
     with TemporaryDirectory() as directory:
         file = write_experiment_file(Path(directory), experiment)
         command = server_command(file, Path(directory, "out"), ["--listen=127.0.0.1:0", *options])

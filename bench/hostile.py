@@ -54,7 +54,9 @@ def measure() -> Rows:
 
 def _watch(server: WatchedServer) -> tuple[float, int]:
     """The rounds per second and the largest resident memory in the next two seconds."""
-    started, closed, memory = time.monotonic(), server.closed, 0
+    started = time.monotonic()
+    closed = server.closed
+    memory = 0
     while (passed := time.monotonic() - started) < 2:
         time.sleep(0.02)
         memory = max(memory, server.memory)

@@ -19,7 +19,10 @@ from comlad.problems._pytorch.modules import cnn
 from comlad.process.allocator import keep_freed_memory
 from comlad.session import Simulation
 
-_DEVICES, _BYZANTINE, _BATCH, _RATE = 13, 3, 25, 0.05
+_DEVICES = 13
+_BYZANTINE = 3
+_BATCH = 25
+_RATE = 0.05
 _CORES = os.cpu_count() or 1
 _WARMUP = 3  # rounds in which libraries allocate memory and start threads
 _EXPERIMENT: dict[str, Any] = {
@@ -40,7 +43,8 @@ _Batches = list[tuple[Any, Any]]
 def measure() -> Rows:
     keep_freed_memory()  # as in `comlad run`
     prepared = prepare(read_experiment(_EXPERIMENT))
-    data, simulation = prepared.data.train, Simulation(prepared)
+    data = prepared.data.train
+    simulation = Simulation(prepared)
     images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
     labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
     batches = list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))

@@ -19,8 +19,12 @@ import comlad
 from comlad_deploy.templates import JINJA
 from comlad_lab.split import split_data
 
-LOGISTIC, SOFTMAX, RIDGE = "logistic-regression", "softmax-regression", "ridge-regression"
-SEEDS, HONEST, MAX_GAP = 5, 5, 0.03
+LOGISTIC = "logistic-regression"
+SOFTMAX = "softmax-regression"
+RIDGE = "ridge-regression"
+SEEDS = 5
+HONEST = 5
+MAX_GAP = 0.03
 
 # The label and the problem of each dataset, by R package and name.
 TABLES = {

@@ -52,7 +52,8 @@ def measure_large_models() -> Rows:
     for label, devices, dimension, method in cases:
         server = WatchedServer()
         summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
-        rounds, seconds = summary["rounds"], mean(server.round_seconds[1:])
+        rounds = summary["rounds"]
+        seconds = mean(server.round_seconds[1:])
         down, up = (summary["bytes"][x]["message"] // rounds // _PROCESSES for x in ("down", "up"))
         bare = in_new_process(bare_round, down, up, _PROCESSES, rounds - 1)
         yield label, devices, dimension, seconds, bare, server.peak_memory / 1e6

@@ -13,7 +13,8 @@ class Timetable(ArrivalSource):
 
     def __init__(self, seconds: Sequence[float] | Callable[[int, int], float]) -> None:
         self._seconds = seconds if callable(seconds) else lambda device, _: seconds[device]
-        self.now, self._due = 0.0, dict[int, float]()
+        self.now = 0.0
+        self._due = dict[int, float]()
 
     def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
         assert self.now is not None
@@ -22,7 +23,8 @@ class Timetable(ArrivalSource):
             idle = {*cohort.devices} - self._due.keys() - cohort.sent
             network.send(idle, self.now)
             self._due |= {i: self.now + self._seconds(i, cohort.round) for i in idle & cohort.sent}
-            end, due = start + roster.wait_seconds(cohort), min(self._due.values(), default=inf)
+            end = start + roster.wait_seconds(cohort)
+            due = min(self._due.values(), default=inf)
             if due > end or due == inf:
                 self.now = self.now if end == inf else max(self.now, end)
                 return
@@ -35,4 +37,5 @@ class Timetable(ArrivalSource):
         return {"now": self.now, "due": [*self._due.items()]}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self.now, self._due = state["now"], dict(state["due"])
+        self.now = state["now"]
+        self._due = dict(state["due"])

@@ -133,7 +133,8 @@ def view_of(
     rows = np.array(rows, np.float64)
     count = len(rows)
     objective = GivenGradients(rows) if objective is None else objective
-    coding, compressor = Cyclic(load), Identity() if compressor is None else compressor
+    coding = Cyclic(load)
+    compressor = Identity() if compressor is None else compressor
     model = np.zeros(objective.dimension) if model is None else model
     permutation = np.arange(count) if permutation is None else permutation
     tasks = np.arange(count)

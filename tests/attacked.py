@@ -25,7 +25,8 @@ class Attacked:
     """
 
     def __init__(self, server: Server, options: tuple[str, ...]) -> None:
-        self.server, self.options = server, options
+        self.server = server
+        self.options = options
         self._process = psutil.Process(server.process.pid)
         self._run = RunReader(server.out)
 

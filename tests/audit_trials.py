@@ -46,7 +46,8 @@ _CPUS = {
     },
     "own": {},
 }
-_TOP, _QSGD = {"kind": "top-k", "keep": 0.1}, {"kind": "qsgd", "levels": 255}
+_TOP = {"kind": "top-k", "keep": 0.1}
+_QSGD = {"kind": "qsgd", "levels": 255}
 _RANDOM = {"kind": "random-sparsification", "keep": 0.6}
 COMPRESSOR_TABLES: list[Any] = [
     *({"kind": kind} for kind in ("identity", "natural", "terngrad", "scaled-sign")),
@@ -99,7 +100,8 @@ def audit_different_host(
     ):
         assert other.stdout is not None
         for prepared in _experiments(rounds, suite, every):
-            claimed, own = pickle.load(other.stdout), _arithmetic(prepared)
+            claimed = pickle.load(other.stdout)
+            own = _arithmetic(prepared)
             is_match = claimed.fingerprint == own.fingerprint
             is_exact = rounds_alike(prepared.method, claimed, own.build, is_match=is_match)
             verifier = Verifier(prepared.method, () if is_exact else None)

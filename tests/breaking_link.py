@@ -20,7 +20,9 @@ class BreakingLink:
 
     def __init__(self, server: str, limits: dict[str, int], *, tells_server: bool = True) -> None:
         self.breaks = 0
-        self._server, self._limits, self._tells_server = server, limits, tells_server
+        self._server = server
+        self._limits = limits
+        self._tells_server = tells_server
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._connections: list[tuple[socket.socket, socket.socket]] = []
@@ -40,7 +42,8 @@ class BreakingLink:
         host, _, port = self._server.rpartition(":")
         with suppress(OSError):
             while True:
-                device, server = self._listener.accept()[0], socket.socket()
+                device = self._listener.accept()[0]
+                server = socket.socket()
                 self._connections.append((device, server))
                 server.connect_ex((host, int(port)))
                 for way in ("up", "down"):

@@ -29,7 +29,8 @@ class Browser:
     """
 
     def __init__(self, commands: BinaryIO, answers: BinaryIO) -> None:
-        self._commands, self._answers = commands, answers
+        self._commands = commands
+        self._answers = answers
         self._sent = 0
         self._session: dict[str, str] = {}
         self.errors: list[str] = []  # exceptions that no script caught, and broken policies
@@ -107,7 +108,8 @@ class Browser:
 def open_browser(profile: Path) -> Iterator[Browser]:
     """Start a browser whose files are in this directory."""
     assert _PROGRAM is not None
-    (reads, commands), (answers, writes) = pipe(), pipe()
+    (reads, commands) = pipe()
+    (answers, writes) = pipe()
     options = [
         *("--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"),
         *("--remote-debugging-pipe", f"--user-data-dir={profile}", "--no-first-run"),

@@ -108,8 +108,10 @@ class Server:
     """
 
     def __init__(self, process: subprocess.Popen[str], directory: Path) -> None:
-        self.process, self.out = process, directory / "out"
-        self._log, self._events = directory / "server.log", directory / "server.jsonl"
+        self.process = process
+        self.out = directory / "out"
+        self._log = directory / "server.log"
+        self._events = directory / "server.jsonl"
         wait_until(lambda: self.process.poll() is not None or bool(self.events()), "its address")
         self.address: str = self.events()[0]["address"] if self.events() else ""
 

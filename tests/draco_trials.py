@@ -144,11 +144,14 @@ def framing(trial: Trial, byzantine: NDArray[np.intp], rng: Generator) -> Attack
     each other's tasks.
     """
     n = len(trial.tasks)
-    code, rows = reed_solomon_code(n, trial.code.load), trial.tasks[byzantine]
+    code = reed_solomon_code(n, trial.code.load)
+    rows = trial.tasks[byzantine]
     frequencies = np.arange(n - trial.code.load + 1) - (n - trial.code.load) // 2
     codewords = np.exp(2j * np.pi / n * np.outer(np.arange(n), frequencies))
     is_byzantine = np.isin(np.arange(n), rows)
-    margin, smallest, best = int(rng.integers(-1, 9)), np.inf, codewords[:, 0]
+    margin = int(rng.integers(-1, 9))
+    smallest = np.inf
+    best = codewords[:, 0]
     for start in range(n):
         for length in range(2 * len(rows), 3, -1):
             run = (start + np.arange(length)) % n
@@ -157,7 +160,8 @@ def framing(trial: Trial, byzantine: NDArray[np.intp], rng: Generator) -> Attack
                 others = np.setdiff1d(np.arange(n), np.concatenate([rows, framed]))
                 _, values, right = np.linalg.svd(codewords[others], full_matrices=False)
                 if values[-1] < smallest:
-                    smallest, best = values[-1], codewords @ right[-1].conj()
+                    smallest = values[-1]
+                    best = codewords @ right[-1].conj()
                 break
     error = best[rows] / np.abs(best[rows]).max() * 10.0 ** rng.uniform(-9, 1)
     if trial.code.values == "real":
@@ -176,10 +180,13 @@ def _run(trials: int, framing_trials: int) -> None:
     for seed in range(trials + framing_trials):
         rng = np.random.default_rng([1803, 9877, seed])
         code = CODES[seed % 2]
-        trial, max_byzantine = Trial.draw(code, rng), code.max_byzantine(N)
+        trial = Trial.draw(code, rng)
+        max_byzantine = code.max_byzantine(N)
         if seed >= trials:
             byzantine = _choose_byzantine("random", max_byzantine, rng)
-            name, attack, present = _FRAMING, framing(trial, byzantine, rng), ALL
+            name = _FRAMING
+            attack = framing(trial, byzantine, rng)
+            present = ALL
         else:
             name = list(ATTACKS)[seed // 2 % len(ATTACKS)]
             case = ["random", "adjacent", "few", "missing", "too many"][seed // 30 % 5]
@@ -192,7 +199,8 @@ def _run(trials: int, framing_trials: int) -> None:
             byzantine = _choose_byzantine(case, count, rng)
             honest = rng.permutation(np.setdiff1d(ALL, byzantine))
             present = tuple(sorted({*ALL} - {*honest[:missing].tolist()}))
-            attack, name = ATTACKS[name], f"{name}, too many" if case == "too many" else name
+            attack = ATTACKS[name]
+            name = f"{name}, too many" if case == "too many" else name
         mean = code.decode(trial.received(attack, byzantine, rng, present)).mean
         errors[name].append(None if mean is None else relative_error(mean, trial.mean))
     print(f"{'attack':32} {'decoded':>8} {'failed':>7} {'largest error':>14}")
@@ -222,7 +230,8 @@ def _run_mixed_hosts() -> None:
 def _mixed_hosts_error(code: DracoCyclic, n: int, name: str, seed: int) -> float | None:
     """The error of the mean if all hosts differ as in float32; None if it is not decoded."""
     rng = np.random.default_rng(seed)
-    trial, byzantine = Trial.draw(code, rng, 20, n), rng.permutation(n)[: code.max_byzantine(n)]
+    trial = Trial.draw(code, rng, 20, n)
+    byzantine = rng.permutation(n)[: code.max_byzantine(n)]
 
     def attack(honest: ComplexArray, rng: Generator) -> ComplexArray:
         shift: ComplexArray = 10 ** rng.uniform(-4.5, -1.5) * _noise(rng, 20)

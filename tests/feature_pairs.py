@@ -126,7 +126,8 @@ def run(features: tuple[str, ...]) -> list[Any] | None:
             simulation.record(simulation.run_round())
     except ConfigError:
         return None
-    model, sent = simulation.session.state.model, simulation.session.totals.bytes
+    model = simulation.session.state.model
+    sent = simulation.session.totals.bytes
     totals = [sent[way][layer] for way in ("up", "down") for layer in ("payload", "message")]
     return [model_sha256(model)[:16], float(np.linalg.norm(model)), *totals]
 

@@ -40,7 +40,8 @@ __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 # Sent one after the other; usually only one.
 Messages = list[bytes]
 
-DEVICES, KEEP = 5, 12
+DEVICES = 5
+KEEP = 12
 SHORT, LONG = 40, 5000  # Q
 STREAMS: tuple[tuple[int, ...], ...] = ((2,), (4, 0, 3))
 FORMATS: dict[str, dict[str, Any]] = {
@@ -110,11 +111,13 @@ class Receiver(Protocol):
 class Server:
     """A server with an open round."""
 
-    name, event = "server", pb.TrainRequest
+    name = "server"
+    event = pb.TrainRequest
     honest: list[Messages]
 
     def __init__(self, prepared: Prepared) -> None:
-        self._prepared, self._plan = prepared, first_plan(prepared)
+        self._prepared = prepared
+        self._plan = first_plan(prepared)
         self.plan = self._plan.plan_id
         payloads = payloads_for(prepared, self._plan)
         replies = [
@@ -128,7 +131,8 @@ class Server:
         if rng.random() < 0.7:
             assert _are_finite(self._inbox.replies)
             self._renew()
-        inbox, stream = self._inbox, rng.choice(STREAMS)
+        inbox = self._inbox
+        stream = rng.choice(STREAMS)
         before = set(inbox.replies.cohort.accepted)
         self._received += sum(map(len, messages))
         rejections = [
@@ -143,18 +147,21 @@ class Server:
         return rejections[0].reason if rejections else "accepted"
 
     def _renew(self) -> None:
-        self._received, self._counted = 0, ByteCount(DEVICES)
+        self._received = 0
+        self._counted = ByteCount(DEVICES)
         self._inbox = Inbox(replies_to(self._prepared, self._plan), self._counted)
 
 
 class Device:
     """A device that has received a plan and waits for the next one."""
 
-    name, event = "device", pb.TrainResponse
+    name = "device"
+    event = pb.TrainResponse
     honest: list[Messages]
 
     def __init__(self, prepared: Prepared, downlink: Downlink) -> None:
-        self._prepared, self._base = prepared, first_plan(prepared)
+        self._prepared = prepared
+        self._base = first_plan(prepared)
         self._welcome = welcome_to(prepared, (4, 1))
         plan = _next_plan(self._base, prepared, downlink)
         self.plan = plan.plan_id
@@ -185,7 +192,8 @@ class Device:
 class UpdatedDevice:
     """A device that has x_0 and is sent the updates of two rounds."""
 
-    name, event = "device", pb.TrainResponse
+    name = "device"
+    event = pb.TrainResponse
     honest: list[Messages]
 
     def __init__(self, compressor: Any, **downlink: Any) -> None:
@@ -317,7 +325,8 @@ def _experiment(compressor: Any, dimension: int = SHORT, **changes: Any) -> Prep
 
 def _next_plan(base: RoundPlan, prepared: Prepared, downlink: Downlink) -> RoundPlan:
     """The plan after `base`, with a model of which half has changed."""
-    permutation, coding = permutation_of(base), prepared.experiment.coding
+    permutation = permutation_of(base)
+    coding = prepared.experiment.coding
     own = downlink.permutation == "own"
     return replace(
         base,
@@ -347,7 +356,8 @@ def _main() -> None:
     fuzz = Fuzz(options.seed)
     fuzz.run(WARM)
     _limit_growth(MAX_GROWTH)
-    start, begun = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, time.perf_counter()
+    start = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    begun = time.perf_counter()
     for sent in range(0, options.messages, REPORT):
         fuzz.run(count := min(REPORT, options.messages - sent))
         rate = (sent + count) / (time.perf_counter() - begun)

@@ -47,7 +47,9 @@ class Target:
     """
 
     def __init__(self, address: str, device: int = 0, largest: int = 2**16) -> None:
-        self.address, self.device, self.largest = address, device, largest
+        self.address = address
+        self.device = device
+        self.largest = largest
         host, _, port = address.rpartition(":")
         self.end = host, int(port)
 
@@ -290,7 +292,8 @@ def _main() -> None:
     options = parser.parse_args()
     os.nice(19 * options.nice)
     target = Target(options.address, options.device, options.largest)
-    done, said = 0, 0.0
+    done = 0
+    said = 0.0
     while True:
         try:
             for count in KINDS[options.kind](target):

@@ -8,10 +8,20 @@ __all__ = ["PREFACE", "Connection", "framed"]
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 # Kinds of frames and flags of RFC 9113, section 6.
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
-_END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
+_END_STREAM = 1
+_ACK = 1
+_END_HEADERS = 4
 _INITIAL_WINDOW_SIZE = 4  # a setting
-_FIRST_WINDOW, _LARGEST_WINDOW, _LARGEST_FRAME = 2**16 - 1, 2**31 - 1, 2**14
+_FIRST_WINDOW = 2**16 - 1
+_LARGEST_WINDOW = 2**31 - 1
+_LARGEST_FRAME = 2**14
 _CANCEL = 8
 
 

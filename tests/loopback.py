@@ -65,7 +65,9 @@ class LoopbackServer:
     ) -> None:
         self.out = out
         self.events: list[dict[str, Any]] = []
-        self._prepared, self._loop, self._keys = prepared, loop, keys
+        self._prepared = prepared
+        self._loop = loop
+        self._keys = keys
         self._addresses: SimpleQueue[str] = SimpleQueue()
         self._stop = loop.create_future()
         options = ServerOptions(
@@ -164,11 +166,13 @@ class LoopbackServer:
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
         if self._prepared.reporting.keys() & {*group}:
-            client.reports, client.final = True, FinalModelRequest()
+            client.reports = True
+            client.final = FinalModelRequest()
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, ExternalAttack)
-            client.attack, client.attack_options = experiment.attack, experiment.attack_options
+            client.attack = experiment.attack
+            client.attack_options = experiment.attack_options
             client.secrets = secrets_of(experiment)
         return client
 
@@ -197,7 +201,8 @@ def run_on_loopback(prepared: Prepared, out: Path, per_process: int = 1) -> dict
 @contextmanager
 def _event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """An event loop in a thread; its tasks are cancelled when the block ends."""
-    runner, end = asyncio.Runner(loop_factory=new_event_loop), asyncio.Event()
+    runner = asyncio.Runner(loop_factory=new_event_loop)
+    end = asyncio.Event()
 
     def run() -> None:
         with runner:

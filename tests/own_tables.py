@@ -15,7 +15,8 @@ __all__ = ["experiment_on", "patients", "run_on"]
 def patients(count: int = 400, seed: int = 0, smokers: float = 0.4) -> Any:
     """A DataFrame with age and smoker; the label is "Yes" for smokers, and above 62 years."""
     rng = np.random.default_rng(seed)
-    age, smoker = rng.integers(18, 73, count), rng.random(count) < smokers
+    age = rng.integers(18, 73, count)
+    smoker = rng.random(count) < smokers
     label = np.where(smoker | (age > 62), "Yes", "No")
     return pd.DataFrame({"age": age, "smoker": smoker, "label": label})
 

@@ -12,7 +12,8 @@ from typing import Any
 
 from comlad_deploy.emulation import Emulator, emulate
 
-_PROGRAMS, _TIMEOUT_S = Path(sys.executable).parent, 300
+_PROGRAMS = Path(sys.executable).parent
+_TIMEOUT_S = 300
 _LINK = {"downlink": "10mbit", "uplink": "2mbit", "rtt_ms": 150, "loss": 0.01}
 # Each round has 1 MB down and 100 kB up.
 _EXPERIMENT = """

@@ -16,7 +16,8 @@ from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import PROBLEMS, Objective
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
 
-RECORDS, FEATURES = 40, 16
+RECORDS = 40
+FEATURES = 16
 # The best test of a release with µ = 1, at 5 % false alarms.
 BOUND = NormalDist().cdf(NormalDist().inv_cdf(0.05) + 1)
 
@@ -28,7 +29,8 @@ def standard_error(draws: int) -> float:
 
 def neighbours(problem: Mapping[str, Any], factor: float = 1000.0) -> tuple[Any, Any]:
     """Objectives with and without a last record that is scaled by `factor`."""
-    rng, kind = np.random.default_rng(0), problem["kind"]
+    rng = np.random.default_rng(0)
+    kind = problem["kind"]
     features = rng.normal(size=(RECORDS, FEATURES))
     features[-1] = factor * np.sign(features[-1])
     labels: NDArray[Any] = np.arange(RECORDS) % 2
@@ -67,7 +69,8 @@ def hit_rate(
     base = {"rounds": 1, "devices": {"count": 1}, "step": {"learning_rate": 1.0}}
     base["problem"] = {"kind": "linear-regression", "dimension": len(model)}
     base["privacy"] = {"epsilon": 4.3772, "clip": 0.5}
-    prepared, zero = prepare(read_experiment(base | tables)), np.zeros(1, np.intp)
+    prepared = prepare(read_experiment(base | tables))
+    zero = np.zeros(1, np.intp)
     direction = np.subtract(*(each.gradients(model, zero)[0] for each in objectives))
     present, absent = (
         _sent(prepared, _Repeated(objective, clips), model, draws, seed) @ direction
@@ -87,7 +90,8 @@ def _sent(
     method = prepared.method
     method = replace(method, local=replace(method.local, objective=objective))
     group = DeviceGroup(method, (*range(draws),), keys)
-    zeros, sent = np.zeros(draws, np.intp), []
+    zeros = np.zeros(draws, np.intp)
+    sent = []
     states: DeviceStates = {}
     for round in range(prepared.experiment.rounds):
         assignment = Assignment(round, 0, model, None, zeros, zeros[:, None], bytes(16))

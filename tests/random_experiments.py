@@ -14,7 +14,8 @@ import numpy as np
 
 Table = dict[str, Any]
 
-MAX_DEVICES, FEATURES = 12, 12
+MAX_DEVICES = 12
+FEATURES = 12
 NETWORK = """import torch
 
 
@@ -174,7 +175,8 @@ def draw_problem(dice: Dice, count: int, has_torch: bool) -> Table:
         if kind == "least-squares":
             return {"kind": kind, "dimension": 70, "samples": 4 * count}
         return {"kind": kind, "dimension": dice.one(5, 20, 70)}
-    table, name = {"kind": kind}, LABELS[kind]
+    table = {"kind": kind}
+    name = LABELS[kind]
     if kind == "torch":
         table["model"] = dice.one("./tiny_nets.py:net", "./tiny_nets.py:dropout")
     if kind != "ridge-regression":
@@ -304,7 +306,8 @@ def draw_options(dice: Dice, case: Table) -> None:
 
 def attempts(number: int, has_torch: bool = False) -> Iterator[Table]:
     """Yield an experiment, then versions with fewer tables to try if it is refused."""
-    case, dice = draw_case(number, has_torch), Dice(-1 - number)
+    case = draw_case(number, has_torch)
+    dice = Dice(-1 - number)
     for _ in range(4):
         yield case
         kept = "local", "audit", "estimator", "preset"

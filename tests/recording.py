@@ -13,7 +13,9 @@ __all__ = ["recorded"]
 @contextmanager
 def recorded(address: str) -> Iterator[tuple[str, bytearray, bytearray]]:
     """A proxy for one connection: its address, and all bytes to the server and from it."""
-    sent, received, connections = bytearray(), bytearray(), list[socket.socket]()
+    sent = bytearray()
+    received = bytearray()
+    connections = list[socket.socket]()
 
     def pump(source: socket.socket, target: socket.socket, record: bytearray) -> None:
         with suppress(OSError):  # one of the ends is closed

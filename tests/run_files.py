@@ -24,7 +24,8 @@ class RunFiles:
     """
 
     def __init__(self, directory: Path, devices: int = 3, rounds: int = 100) -> None:
-        self.directory, self.lines = directory, list[dict[str, Any]]()
+        self.directory = directory
+        self.lines = list[dict[str, Any]]()
         self._devices = devices
         self._tables = write_experiment(experiment_of(devices, rounds))
         directory.mkdir(parents=True, exist_ok=True)

@@ -137,7 +137,8 @@ def uncompressed(*assignments: str, **changes: Any) -> Prepared:
 
 def with_dense_aggregator(prepared: Prepared) -> Prepared:
     """The same run with the aggregator stage that collects a dense matrix."""
-    stage, copy = prepared.method.aggregator, replace(prepared)
+    stage = prepared.method.aggregator
+    copy = replace(prepared)
     assert type(stage) is not RoundAggregator
     settings = {each.name: getattr(stage, each.name) for each in fields(RoundAggregator)}
     vars(copy)["method"] = replace(prepared.method, aggregator=RoundAggregator(**settings))
@@ -159,7 +160,8 @@ def custom_group(
     """
     if objective is not None:
         stages["local"] = replace(prepared.method.local, objective=objective)
-    method, secrets = replace(prepared.method, **stages), secrets_of(prepared.experiment)
+    method = replace(prepared.method, **stages)
+    secrets = secrets_of(prepared.experiment)
     keys = {device: secrets.keys[device] for device in devices or range(method.device_count)}
     options = prepared.experiment.attack_options
     return device_group(method, keys, attack, options, secrets if has_secrets else None)
@@ -198,7 +200,8 @@ def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
 
 def open_inbox(prepared: Prepared) -> tuple[Inbox, RoundPlan, ByteCount]:
     """The inbox of the first round, its plan and its byte count."""
-    plan, counted = first_plan(prepared), ByteCount(prepared.experiment.devices.count)
+    plan = first_plan(prepared)
+    counted = ByteCount(prepared.experiment.devices.count)
     return Inbox(replies_to(prepared, plan), counted), plan, counted
 
 
@@ -227,7 +230,8 @@ def kept_indices(payload: Payload) -> list[int]:
 
 def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
     """The vectors for the aggregator by device id; they are taken from the replies."""
-    devices, method = sorted(replies.cohort.accepted), replies.method
+    devices = sorted(replies.cohort.accepted)
+    method = replies.method
     vectors = replies.collector.take(devices)
     if isinstance(vectors, list):
         vectors = Rows(vectors, method.width, method.dtype)[:, :]

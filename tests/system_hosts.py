@@ -43,7 +43,9 @@ class Host:
     """
 
     def __init__(self, stack: ExitStack, holder: int, directory: Path) -> None:
-        self._stack, self._holder, self._directory = stack, holder, directory
+        self._stack = stack
+        self._holder = holder
+        self._directory = directory
         self.environment = {"grpc_proxy": "", "no_grpc_proxy": ""}
         (directory / "run").mkdir(parents=True)
         self.write("hosts", "")

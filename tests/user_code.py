@@ -33,7 +33,8 @@ def sequence() -> nn.Module:
 class Blocks(nn.Module):  # type: ignore[misc]
     def __init__(self, reentrant: bool | None = None) -> None:
         super().__init__()
-        self.blocks, self.reentrant = nn.ModuleList([classifier(), classifier()]), reentrant
+        self.blocks = nn.ModuleList([classifier(), classifier()])
+        self.reentrant = reentrant
 
     def forward(self, x: Any) -> Any:
         for block in self.blocks:

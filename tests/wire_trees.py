@@ -23,7 +23,11 @@ __all__ = [
 Node = tuple[int, int, Any]
 Nodes = tuple[Node, ...]
 
-VARINT, FIXED64, BYTES, FIXED32, RAW = 0, 1, 2, 5, -1
+VARINT = 0
+FIXED64 = 1
+BYTES = 2
+FIXED32 = 5
+RAW = -1
 _WIDTHS = {FIXED64: 8, FIXED32: 4}
 # Numbers that may overflow, or cause a large allocation.
 _NUMBERS: tuple[int, ...] = (0, 1, 2, 5, 6, 40, 127, 128, 255)
@@ -33,10 +37,12 @@ _DEEPER = 0.85  # the probability that a mutation is inside a nested message
 
 def parse(data: bytes, kind: Descriptor) -> Nodes:
     """The fields of a valid message."""
-    nodes, at = list[Node](), 0
+    nodes = list[Node]()
+    at = 0
     while at < len(data):
         tag, at = _read_varint(data, at)
-        number, wire = tag >> 3, tag & 7
+        number = tag >> 3
+        wire = tag & 7
         if wire == VARINT:
             value, at = _read_varint(data, at)
             nodes.append((number, wire, value))
@@ -115,7 +121,9 @@ def mutated_fields(nodes: Nodes, pool: Sequence[Node], rng: random.Random) -> No
 def broken(data: bytes, other: bytes, rng: random.Random) -> bytes:
     """The bytes after one random change."""
     at = int(rng.random() * (len(data) + 1))
-    before, here, after = data[:at], data[at : at + rng.randint(1, 8)], data[at:]
+    before = data[:at]
+    here = data[at : at + rng.randint(1, 8)]
+    after = data[at:]
     match int(rng.random() * 8):
         case 0 | 1 if here:
             here = bytes([here[0] ^ 1 << rng.randint(0, 7)])
@@ -162,7 +170,8 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     number = shift = 0
     while True:
         number |= (data[at] & 0x7F) << shift
-        shift, at = shift + 7, at + 1
+        shift = shift + 7
+        at = at + 1
         if data[at - 1] < 0x80:
             return number, at
 

@@ -26,7 +26,8 @@ def build_model(seed: int) -> tuple[Any, dict[str, Any]]:
 
 def local_work(arrays: dict[str, Any], site: int, number: int) -> int:
     """Test the global model, train it in place for an epoch, and return the number of samples."""
-    start, directory = time.time(), Path(os.environ["BENCH_DIRECTORY"])
+    start = time.time()
+    directory = Path(os.environ["BENCH_DIRECTORY"])
     model, own = build_model(seed=1000 * number + site)
     for name, array in own.items():
         array[...] = arrays[name]

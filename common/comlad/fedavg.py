@@ -74,7 +74,8 @@ class GlobalModel:
         if unknown := arrays.keys() - self._arrays.keys():
             name = quoted(min(unknown))
             raise MessageError(f"array {name} is not in the global model", code="unknown-name")
-        update, buffers = np.empty(total_size(self._parameters), self._dtype), {}
+        update = np.empty(total_size(self._parameters), self._dtype)
+        buffers = {}
         parts = dict(views(self._parameters, update))
         for name, current in self._arrays.items():
             _check_like(name, sent := arrays[name], current)
@@ -211,7 +212,9 @@ class RobustAveraging(Validated):
 
     def _checked_weights(self) -> tuple[NDArray[np.int64], int]:
         """The replies' weights and the aggregator's f; raises if the round must be skipped."""
-        n, sampled, aggregation = len(self.accepted), len(self.sampled), self.aggregation
+        n = len(self.accepted)
+        sampled = len(self.sampled)
+        aggregation = self.aggregation
         if n < (quorum := self.quorum or sampled // 2 + 1):
             raise RoundError(f"{n} of {sampled} replies were accepted, but the quorum is {quorum}")
         if not self.is_weighted:
@@ -224,7 +227,8 @@ class RobustAveraging(Validated):
             return weights, aggregation.largest_f(n, f, max(f - missing, 0))
         weighting = self._weighting()
         weighting.check(aggregation, "f")
-        previous, self._warnings = self._warnings, weighting.warnings(aggregation)
+        previous = self._warnings
+        self._warnings = weighting.warnings(aggregation)
         for warning in self._warnings:
             if warning not in previous:
                 self.warn(warning)
@@ -255,7 +259,8 @@ class RobustAveraging(Validated):
     def _weighting(self) -> Weighting:
         if not self.is_weighted:
             return Weighting.of(dict.fromkeys(self.sampled, 1), self.f)
-        reported, f = {i: self._reported[i] for i in self.sampled if i in self._reported}, self.f
+        reported = {i: self._reported[i] for i in self.sampled if i in self._reported}
+        f = self.f
         if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
             f = max(f - len(self._rejected - reported.keys()), 0)
         return Weighting.of(reported, f, self._certified, self.cap, noun=self.noun)
@@ -269,7 +274,8 @@ def common_metrics(
     Only finite values of the same length count as reports of a metric. The clients that report it
     must have more than half of the total weight W, and at least W − f.
     """
-    signatures, total = [_signatures(report) for report in reports], int(weights.sum())
+    signatures = [_signatures(report) for report in reports]
+    total = int(weights.sum())
     votes = Counter[tuple[str, int | None]]()
     for each, weight in zip(signatures, weights.tolist(), strict=True):
         votes.update(dict.fromkeys(each, weight))

@@ -84,7 +84,10 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         require(weights in (None, "samples"), "weights", weights, 'must be "samples" or None')
         check_buffers(buffers)
         self.aggregation = Aggregation.of(aggregator)
-        self.f, self.weights, self.samples, self.buffers = f, weights, samples, buffers
+        self.f = f
+        self.weights = weights
+        self.samples = samples
+        self.buffers = buffers
         is_weighted = weights is not None
         self._training = RobustAveraging(
             self.aggregation, f, self._warn, "node", is_weighted, samples, cap, quorum, rng
@@ -165,7 +168,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
 
     def _accept(self, averaging: RobustAveraging, node: int, content: RecordDict) -> None:
         model = self._model if averaging is self._training else None
-        metrics, trained = dict(_only(content.metric_records, "MetricRecord")), None
+        metrics = dict(_only(content.metric_records, "MetricRecord"))
+        trained = None
         reported = metrics.pop(self.weighted_by_key, None)
         if self.samples and model is None:  # test sample counts are not certified
             reported = self.samples.get(node)

@@ -90,7 +90,8 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         )
         # NVFlare saves the attributes that are named like the arguments in the job's JSON files,
         # and the server rebuilds the aggregator from them. They must have built-in types.
-        self.aggregator, self.buffers = aggregation.to_table(), buffers
+        self.aggregator = aggregation.to_table()
+        self.buffers = buffers
         self.f, self.cap, self.quorum, self.seed = (
             np.asarray(value).item() for value in (f, cap, quorum, seed)
         )
@@ -117,7 +118,8 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._averaging.start(())
 
     def accept_model(self, model: FLModel) -> None:
-        client, key = model.meta["client_name"], FLMetaKey.NUM_STEPS_CURRENT_ROUND
+        client = model.meta["client_name"]
+        key = FLMetaKey.NUM_STEPS_CURRENT_ROUND
         try:
             if isinstance(self.samples, Mapping):  # certified counts replace step counts
                 self._averaging.record_sample_count(client, self.samples.get(client), "samples")

@@ -85,12 +85,14 @@ class Model:
         encoding = self.encoding
         source, found = read_new_samples(samples, encoding.label, encoding.columns)
         features = encoding.arranged_features(source, found)
-        known, unscored = np.zeros(len(features)), "not every sample has a label"
+        known = np.zeros(len(features))
+        unscored = "not every sample has a label"
         if encoding.classes is None and self.problem.has_raw_labels():
             unscored = "only the custom loss defines how outputs relate to labels"
         elif found.has_labels:
             try:
-                known, unscored = encoding.arranged_labels(source, found.labels), ""
+                known = encoding.arranged_labels(source, found.labels)
+                unscored = ""
             except ConfigError as error:  # an unknown label only prevents scoring
                 unscored = str(error)
         arrays = self.problem.encoded(encoding, features, known)
@@ -98,7 +100,8 @@ class Model:
         for warning in self._warnings(features, arrays["features"]):
             logger.warning("%s", warning)
         metrics = scores(outputs, arrays["labels"], encoding) if not unscored else {}
-        probabilities, recall = None, {}
+        probabilities = None
+        recall = {}
         if encoding.classes is not None:
             odds = np.exp(outputs - outputs.max(axis=1, keepdims=True), dtype=np.float64)
             probabilities = odds / odds.sum(axis=1, keepdims=True)
@@ -113,7 +116,8 @@ class Model:
         """
         from sklearn.linear_model import LinearRegression, LogisticRegression
 
-        problem, encoding = self.problem, self.encoding
+        problem = self.problem
+        encoding = self.encoding
         is_tabular = len(encoding.shape) == 1 and not getattr(problem, "unit_rows", False)
         if not isinstance(problem, LinearProblem) or not is_tabular:
             message = "only linear models on tabular data, without unit_rows, can be converted"
@@ -125,16 +129,20 @@ class Model:
         if encoding.classes is None:
             estimator = LinearRegression()
             unit = encoding.label_scale.deviations[0] if encoding.label_scale else 1
-            weights, bias = weights[0] * unit, encoding.decoded(bias[None])[0]
+            weights = weights[0] * unit
+            bias = encoding.decoded(bias[None])[0]
         else:
             estimator = LogisticRegression()
             # scikit-learn's metrics expect probabilities in ascending class order.
             order = np.argsort(encoding.class_values)
             estimator.classes_ = encoding.class_values[order]
-            weights, bias = weights[order], bias[order]
+            weights = weights[order]
+            bias = bias[order]
             if len(order) == 2:
-                weights, bias = np.diff(weights, axis=0), np.diff(bias)
-        estimator.coef_, estimator.intercept_ = weights, bias
+                weights = np.diff(weights, axis=0)
+                bias = np.diff(bias)
+        estimator.coef_ = weights
+        estimator.intercept_ = bias
         estimator.n_features_in_ = encoding.shape[0]
         if encoding.columns is not None:
             estimator.feature_names_in_ = np.array(encoding.columns, object)
@@ -198,7 +206,8 @@ def load_model(directory: str | Path) -> Model:
 
 def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
     """The contents of model.json; None if the model predicts no labels."""
-    problem, encoding = prepared.experiment.problem, prepared.data.encoding
+    problem = prepared.experiment.problem
+    encoding = prepared.data.encoding
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None
     means, factors = _affine(encoding)

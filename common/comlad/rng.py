@@ -79,7 +79,8 @@ def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> G
 
 def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[bytes], Generator]:
     """`restart` as a function of the key alone, for the many devices of one round."""
-    bit_generator, position = generator.bit_generator, {"counter": (0, 0, int(purpose), round)}
+    bit_generator = generator.bit_generator
+    position = {"counter": (0, 0, int(purpose), round)}
     empty_buffer = {"buffer": (0, 0, 0, 0), "buffer_pos": 4, "has_uint32": 0, "uinteger": 0}
     state = {"bit_generator": "Philox", "state": position, **empty_buffer}
 

@@ -24,7 +24,8 @@ from comlad_deploy.templates import JINJA, TEMPLATES
 logger = logging.getLogger(__name__)
 
 # A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
-_MAX_DEVICES, _MAX_BYTES = 1000, 10**6
+_MAX_DEVICES = 1000
+_MAX_BYTES = 10**6
 _VOLUME = "/data"  # the mount point of the data volume in the templates
 
 
@@ -81,7 +82,8 @@ def sized_experiment(
 
     The quorum is scaled with `count`. The `assignments` from --set are applied last.
     """
-    file, sizes = file or TEMPLATES / "example.toml", []
+    file = file or TEMPLATES / "example.toml"
+    sizes = []
     if count is not None:
         sizes.append(f"devices.count={count}")
         match read_toml(file).get("devices"):
@@ -90,7 +92,8 @@ def sized_experiment(
     if byzantine is not None:
         sizes.append(f"devices.byzantine={byzantine}")
     experiment = read_experiment_file(file, [*sizes, *assignments])
-    count, hint = experiment.devices.count, "a Kubernetes Secret cannot hold more keys"
+    count = experiment.devices.count
+    hint = "a Kubernetes Secret cannot hold more keys"
     require(count <= _MAX_DEVICES, "--devices", count, f"must be at most {_MAX_DEVICES}", hint)
     return experiment
 
@@ -179,7 +182,8 @@ class _PodFiles:
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:
-    devices, directory = deployment.experiment.devices, shlex.quote(str(out))
+    devices = deployment.experiment.devices
+    directory = shlex.quote(str(out))
     lines = [
         f"{out}: {devices.count} devices in the namespace {deployment.namespace}; "
         f"Byzantine: {write_ids(byzantine) or 'none'}; quorum: {devices.quorum or 'not set'}",

@@ -93,7 +93,8 @@ def command_in(holder: int, command: list[str]) -> list[str]:
 
 def run_ip(holder: int, lines: list[str]) -> None:
     """Run a batch of `ip` commands in a namespace."""
-    command, text = command_in(holder, [_find("ip"), "-batch", "-"]), "\n".join(lines).encode()
+    command = command_in(holder, [_find("ip"), "-batch", "-"])
+    text = "\n".join(lines).encode()
     if (done := subprocess.run(command, input=text, capture_output=True, check=False)).returncode:
         raise _unavailable(f"ip failed ({_one_line(done.stderr)})")
 

@@ -166,11 +166,13 @@ class _Cluster:
         if not device.program:
             variables["COMLAD_DEVICE"] = write_ids(device.ids)
             variables |= {} if self._keys is None else {"COMLAD_KEYS": str(self._keys)}
-        output, directory = DEVNULL, None
+        output = DEVNULL
+        directory = None
         if device.script is not None:
             command += ["--", *(device.script.command or ())]
             variables = script_environment(device.script, *device.ids) | variables
-            output, directory = STDERR, device.script.directory
+            output = STDERR
+            directory = device.script.directory
         try:
             process = await _start(command, output, directory, **variables)
         except OSError as error:
@@ -326,9 +328,11 @@ async def _failure(name: str, program: str, process: _Process, has_script: bool)
 def _device_commands(
     prepared: Prepared, per_process: int, directory: Path, state: Path | None, keys: Path | None
 ) -> list[_DeviceCommand]:
-    experiment, devices = prepared.experiment, prepared.experiment.devices
+    experiment = prepared.experiment
+    devices = prepared.experiment.devices
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
-    is_valid, hint = per_process == 1 or not experiment.uses_scripts, "each script is one device"
+    is_valid = per_process == 1 or not experiment.uses_scripts
+    hint = "each script is one device"
     require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
     experiment.check_compatibility("processes")
     if (fleet := prepared.fleet) is not None:

@@ -42,14 +42,17 @@ class ScriptFailures:
     """
 
     def __init__(self, experiment: Experiment, strict: bool) -> None:
-        self._experiment, self.is_strict = experiment, strict
+        self._experiment = experiment
+        self.is_strict = strict
         self.devices: set[int] = set()
 
     def tolerates(self, device: int, reason: str) -> bool:
         """Record a failure; return True, with a warning, if the other devices suffice."""
-        devices, is_new = self._experiment.devices, device not in self.devices
+        devices = self._experiment.devices
+        is_new = device not in self.devices
         self.devices.add(device)
-        left, f = devices.count - len(self.devices), devices.tolerated
+        left = devices.count - len(self.devices)
+        f = devices.tolerated
         if not (devices.max_staleness and devices.missing == "slow"):  # see `Roster`
             f = max(f - len(self.devices), 0)
         is_enough = left >= max(devices.required_replies, 2 * f + 1)
@@ -69,12 +72,14 @@ def running_scripts(
     Raises ScriptError if a script fails before the first round or after the last; with `strict`,
     also in between. `check_signals` is called while a script is awaited, and may end the run.
     """
-    experiment, stage = prepared.experiment, prepared.method.local
+    experiment = prepared.experiment
+    stage = prepared.method.local
     if not isinstance(stage, ScriptUpdate):
         yield
         return
     prepared.check_device_data()
-    failures, scripts = ScriptFailures(experiment, strict), list[_Script]()
+    failures = ScriptFailures(experiment, strict)
+    scripts = list[_Script]()
     with ExitStack() as stack:
         for device in range(experiment.devices.count):
             scripts.append(_Script(prepared, device, failures, check_signals))
@@ -106,8 +111,11 @@ class _Script(ScriptProcess):
     def __init__(
         self, prepared: Prepared, device: int, failures: ScriptFailures, check: Callable[[], None]
     ) -> None:
-        self._check, self._warn_at = check, time.monotonic() + _JOIN_WARNING_S
-        self._device, self._failures, devices = device, failures, prepared.experiment.devices
+        self._check = check
+        self._warn_at = time.monotonic() + _JOIN_WARNING_S
+        self._device = device
+        self._failures = failures
+        devices = prepared.experiment.devices
         variables = script_environment(devices, device)
         streams = {"stdin": subprocess.DEVNULL, "stdout": STDERR}
         # In a new session, Ctrl-C reaches only the engine, which saves its results first.

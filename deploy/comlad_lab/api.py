@@ -201,7 +201,8 @@ class FinishedRun:
     def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
         reader = RunReader(directory)
         self._rows = reader.rows()
-        self._data, self._classes = data, classes
+        self._data = data
+        self._classes = classes
         self.metrics: dict[str, float] = {
             name: np.nan if value is None else value
             for name, value in reader.totals.all_metrics.items()
@@ -257,7 +258,8 @@ class FinishedStudy:
     """The results of `comlad.study`; `directory` contains its report, tables and figures."""
 
     def __init__(self, directory: Path, report: "Report") -> None:
-        self.directory, self._report = directory, report
+        self.directory = directory
+        self._report = report
 
     @cached_property
     def runs(self) -> "DataFrame":
@@ -329,7 +331,8 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
     if isinstance(component, type) or not is_dataclass(component):
         raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
     registry.admit(component)
-    table, class_name = _plain(registry.write(component), is_local), type(component).__name__
+    table = _plain(registry.write(component), is_local)
+    class_name = type(component).__name__
     if not is_local and table["kind"] in registry.admitted:
         fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
         message = f"{key}: other processes cannot import {class_name}; {fix}"

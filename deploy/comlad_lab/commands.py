@@ -29,9 +29,13 @@ class Command:
         # The name in --set of each supported experiment key; None if the command takes experiments.
         settings: Mapping[str, str] | None = MappingProxyType({}),
     ) -> None:
-        self.name, self.summary, self.description = name, summary, description
-        self.function, self.options = function, options
-        self.packages, self.settings = packages, settings
+        self.name = name
+        self.summary = summary
+        self.description = description
+        self.function = function
+        self.options = options
+        self.packages = packages
+        self.settings = settings
 
 
 def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option:

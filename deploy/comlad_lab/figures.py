@@ -38,7 +38,8 @@ _STYLE: Any = matplotlib.rc_params_from_file(
 )
 
 # The character width and line height of a caption.
-_CHARACTER_INCHES, _CAPTION_INCHES = 0.066, 0.145
+_CHARACTER_INCHES = 0.066
+_CAPTION_INCHES = 0.145
 
 
 class StyledFigure(Figure):
@@ -59,7 +60,8 @@ class StyledFigure(Figure):
         width = round(max(box.width, 6) / _CHARACTER_INCHES)
         lines = [fill(line, width, break_on_hyphens=False) for line in caption.splitlines()]
         # Cropping the figure shifts coordinates in inches, but not fractions of the figure.
-        x, y = box.x0 / self.get_figwidth(), (box.y1 + 0.12) / self.get_figheight()
+        x = box.x0 / self.get_figwidth()
+        y = (box.y1 + 0.12) / self.get_figheight()
         self.text(x, y, "\n".join(lines), va="bottom", fontsize=8.5, color="#555555")
         y += (0.04 + _CAPTION_INCHES * len("\n".join(lines).splitlines())) / self.get_figheight()
         self.text(x, y, fill(title, round(0.75 * width)), va="bottom", weight="bold")

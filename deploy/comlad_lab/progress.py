@@ -34,14 +34,17 @@ def progress(
     if display is None:
         yield lambda event: None
         return
-    done, discarded, texts = 0, 0, {"name": name}
+    done = 0
+    discarded = 0
+    texts = {"name": name}
 
     def watch(event: dict[str, Any]) -> None:
         nonlocal done, discarded
         if event.get("event") == "rollback":
             discarded += event["discarded"]
         elif event.get("event") == "round":
-            done, values = event["round"] + 1 - discarded, {**event.get("metrics", {}), **event}
+            done = event["round"] + 1 - discarded
+            values = {**event.get("metrics", {}), **event}
             for metric in filter(values.__contains__, _FORMATS):
                 value = math.nan if values[metric] is None else values[metric]
                 texts[metric] = f"{metric} {value:{_FORMATS[metric]}}"
@@ -87,7 +90,9 @@ def _terminal_bar(total: int) -> Iterator[Show]:
 
 @contextmanager
 def _lines(rounds: int) -> Iterator[Show]:
-    started, ended, line = time.monotonic(), Event(), ""
+    started = time.monotonic()
+    ended = Event()
+    line = ""
 
     def show(done: int, text: str) -> None:
         nonlocal line
@@ -110,12 +115,14 @@ def _notebook_bar(total: int) -> Iterator[Show]:
     from IPython.display import display
 
     empty = {"text/html": "", "text/plain": ""}
-    handle, due = display(empty, raw=True, display_id=True), 0.0
+    handle = display(empty, raw=True, display_id=True)
+    due = 0.0
 
     def show(done: int, text: str) -> None:
         nonlocal due
         if (now := time.monotonic()) >= due:
-            due, text = now + _REFRESH_S, f"{done}/{total} {text}"
+            due = now + _REFRESH_S
+            text = f"{done}/{total} {text}"
             bar = f'<progress value="{done}" max="{total}"></progress> {escape(text)}'
             handle.update({"text/html": bar, "text/plain": text}, raw=True)
 

@@ -57,7 +57,9 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     """Replay a run whose rounds have all been read; `data` is the value of --data."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
-    experiment, totals, file = prepared.experiment, run.totals, run.directory / "rounds.jsonl"
+    experiment = prepared.experiment
+    totals = run.totals
+    file = run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)

@@ -61,7 +61,8 @@ class RunSettings:
 
 def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> Prepared:
     """Load the checkpoint's scales and the devices' data, check the run, and log its warnings."""
-    data, recorded = settings.data, settings.participation
+    data = settings.data
+    recorded = settings.participation
     if settings.resume:
         prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
     if data is not None and recorded is not None:
@@ -87,7 +88,8 @@ def run_prepared(
     """Run an experiment, write its results, and return its summary; `watch` receives its events."""
     if settings.dashboard:
         Dashboard.check_platform()  # before anything is written
-    resume, resume_from = settings.resume, settings.resume_from
+    resume = settings.resume
+    resume_from = settings.resume_from
     if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
         logger.warning("the run in %s has already finished; keeping its results", directory)
         return summary
@@ -107,7 +109,8 @@ def _run_networked(
     options += ["--resume"] * settings.resume + ["--overwrite"] * settings.overwrite
     options += [f"--resume-from={settings.resume_from}"] if settings.resume_from else []
     # A server on emulated links cannot be reached, so this process serves its dashboard.
-    is_emulated, pages = prepared.experiment.network is not None, ExitStack()
+    is_emulated = prepared.experiment.network is not None
+    pages = ExitStack()
     options += (
         [f"--dashboard={_DASHBOARD_ADDRESS}"] if settings.dashboard and not is_emulated else []
     )
@@ -169,7 +172,8 @@ def run_inprocess(
     before_round: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
     """Simulate the remaining rounds. The results are written even if the run fails."""
-    every, per_process = settings.checkpoint_every, settings.per_process
+    every = settings.checkpoint_every
+    per_process = settings.per_process
     checkpoints = Checkpoints(results.directory, prepared, every, results.rounds) if every else None
     resumed = results.resumed
     start = None if resumed is None else resumed.snapshot
@@ -246,7 +250,8 @@ def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, A
 
 def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     """Warn if a resumed run lacks device state that affects the model."""
-    experiment, lost = prepared.experiment, []
+    experiment = prepared.experiment
+    lost = []
     if (state := experiment.device_state).has_optimizer:
         lost.append("[local] optimizer")
     elif not state.is_recoverable:

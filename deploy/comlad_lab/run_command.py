@@ -51,7 +51,8 @@ def run_file(
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
-    name, rounds = experiment.name, experiment.rounds
+    name = experiment.name
+    rounds = experiment.rounds
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
     if replay is not None:
         with error_context("--replay"):

@@ -83,8 +83,10 @@ def _split_text(data: str, devices: int, assignments: Iterable[str]) -> _Files:
     for key in keys.keys() - {"held_out"}:
         raise unknown("key", key, ["held_out"])
     fraction = read_fields(SampleData, keys).held_out_fraction
-    lines, suffix = read_lines(data), "jsonl" if is_json_file(data) else "txt"
-    limit, hint = len(lines) // 2, "each device needs at least two lines of text"
+    lines = read_lines(data)
+    suffix = "jsonl" if is_json_file(data) else "txt"
+    limit = len(lines) // 2
+    hint = "each device needs at least two lines of text"
     require(devices <= limit, "--devices", devices, f"must be at most {limit}", hint)
     texts = {"held-out": ""}
     for device in range(devices):

@@ -28,7 +28,8 @@ class Table:
         from rich.text import Text
 
         columns = [list(column) for column in zip(self.columns, *self.rows, strict=True)]
-        texts, numbers = columns[: self.text_columns], columns[self.text_columns :]
+        texts = columns[: self.text_columns]
+        numbers = columns[self.text_columns :]
         if sum(_width(column) + 2 for column in columns) > console.width:
             for column in numbers:  # their headings wrap before the gaps narrow
                 width = _width([*column[0].split(), *column[1:]])
@@ -48,7 +49,8 @@ class Table:
             table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
         for row in self.rows:
             table.add_row(*map(Text, row))  # rich would parse a str as markup
-        limit, console.width = console.width, max(console.width, sum(widths) + gap * len(widths))
+        limit = console.width
+        console.width = max(console.width, sum(widths) + gap * len(widths))
         console.print(table, crop=False)
         console.width = limit
 

@@ -40,7 +40,8 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
 
 def describe_outcome(summary: Mapping[str, Any]) -> str:
     """Format the rounds, metrics, incidents and warnings of summary.json."""
-    name, rounds = summary["experiment"]["name"], summary["rounds"]
+    name = summary["experiment"]["name"]
+    rounds = summary["rounds"]
     engine = summary["engine"] + (f", {summary['transport']}" if "transport" in summary else "")
     lines = [f"{name}: {rounds} rounds in {summary['wall_seconds']:.1f} s, engine {engine}"]
     if "simulated_seconds" in summary:
@@ -110,7 +111,8 @@ def _staleness(devices: Mapping[str, Any]) -> Iterator[str]:
         text = "" if each["mean"] is None else f", with a mean staleness of {each['mean']:.1f}"
         yield f"device {device} counted in {each['counted']:.0%} of the rounds{text}"
     if others := [each for _, each in late[_MAX_STRAGGLERS:]]:
-        counted, mean = others[0]["counted"], max(each["mean"] or 0 for each in others)
+        counted = others[0]["counted"]
+        mean = max(each["mean"] or 0 for each in others)
         text = f"with a mean staleness of at most {mean:.1f}"
         yield f"the others counted in at least {counted:.0%}, {text}"
     elif len(ranked) > len(late):

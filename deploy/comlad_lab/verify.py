@@ -59,7 +59,8 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     Raises VerificationError at the first failed check.
     """
     require(rounds >= 0, "--rounds", rounds, "must be at least 0")
-    chain, run = _check_chain(directory / "rounds.jsonl"), RunReader(directory)
+    chain = _check_chain(directory / "rounds.jsonl")
+    run = RunReader(directory)
     participation = [record.participation for record in run.read()]
     summary = run.ended()
     with reading(directory / "summary.json"):
@@ -97,7 +98,8 @@ def _check_chain(file: Path) -> str:
 
 def _has_totals(run: RunReader) -> bool:
     """Return True if the summary's findings, metrics and counts match the recorded rounds."""
-    summary, totals = run.ended(), run.totals
+    summary = run.ended()
+    totals = run.totals
     if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
         return bool(summary["audit"]["caught"] == totals.findings)
     load = summary["audit"]["subset_gradients"]["devices"] // max(totals.updates, 1)  # per update
@@ -125,7 +127,8 @@ def _check_findings(
 ) -> Iterator[str]:
     assert prepared.experiment.audit is not None
     heterogeneous = (prepared.experiment.audit.heterogeneous or ()) if is_alike else None
-    verifier, written = Verifier(prepared.method, heterogeneous), read_findings(directory)
+    verifier = Verifier(prepared.method, heterogeneous)
+    written = read_findings(directory)
     can_confirm = is_alike or not false_alarm_risk(prepared.method)
     for round, audit in enumerate(each.audit for each in participation):
         assert audit is not None
@@ -164,7 +167,8 @@ def _check_rollbacks(participation: History) -> Iterator[str]:
         kept.append(round)
         if each.rollback is None or each.rollback.restored is None:
             continue
-        first, sentence = each.rollback.restored, each.rollback.sentence
+        first = each.rollback.restored
+        sentence = each.rollback.sentence
         is_consistent = first in kept and len(kept) - kept.index(first) == each.rollback.discarded
         _require(is_consistent, f"the record contradicts that the server {sentence}")
         del kept[kept.index(first) :]
@@ -184,7 +188,8 @@ def _recorded_digests(participation: History, device: int, round: int) -> tuple[
 
 def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
     """Return True if the evidence has the task and mask that the seed and the record imply."""
-    stated, coding = case.assignment, prepared.experiment.coding
+    stated = case.assignment
+    coding = prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
 
     def drawn(round: int) -> RoundPlan:
@@ -244,8 +249,11 @@ def _replay_server(
     findings = [one for each in participation if each.audit for one in each.audit.findings]
     found = {one.device for one in findings if one.out or one.kind == "wrong"}
     auditor = _auditor(session)
-    kept, auditor.forced = KeptReplies(auditor), ()
-    replay, replies, wrong = RecordedArrivals(participation), 0, 0
+    kept = KeptReplies(auditor)
+    auditor.forced = ()
+    replay = RecordedArrivals(participation)
+    replies = 0
+    wrong = 0
     for round, each in enumerate(participation):
         opened = session.open_round(replay.begin(round, session.roster).participants)
         opened.cohort.owing = set(each.pending)
@@ -264,7 +272,8 @@ def _replay_server(
             if reason and device not in found:
                 missed = f"audits missed device {device} in round {round}: {reason}"
                 raise VerificationError(missed, key=f"device {device}")
-            replies, wrong = replies + 1, wrong + bool(reason)
+            replies = replies + 1
+            wrong = wrong + bool(reason)
     return replies, wrong
 
 
@@ -275,7 +284,8 @@ def _auditor(session: Session) -> Auditor:
 def _compare(session: Session, recorded: Participation, hint: str) -> None:
     audit = _auditor(session).audit
     assert recorded.audit is not None
-    (model, replies), where = audit.digests(), f"round {audit.plan.round}"
+    (model, replies) = audit.digests()
+    where = f"round {audit.plan.round}"
     is_same = model == recorded.audit.model_sha256
     _require(is_same, f"{where}: the model differs from the record{hint}")
     for device in sorted(recorded.accepted(len(replies))):

@@ -184,13 +184,15 @@ class Client:
             return await self._reply_to_rounds(stream, self._joined)
 
     async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
-        decoder, download = joined.decoder, None
+        decoder = joined.decoder
+        download = None
         while True:
             if self._assignment is not None:
                 await self._answer(stream, joined, self._assignment)
             match event := decoder.decode(await stream.read()):
                 case Assignment():  # a Round: the model, and these devices' tasks
-                    self._assignment, download = event, None
+                    self._assignment = event
+                    download = None
                     await self._pending.discard()
                 case None:  # a chunk of a Round, so the server has the last reply
                     await self._pending.discard()
@@ -294,7 +296,8 @@ class Client:
             evaluator = HeldOutEvaluator(welcome.problem, self._own_data.held_out, every)
             local = replace(group.method.local, evaluator=evaluator)
             group = replace(group, method=replace(group.method, local=local))
-        dtype, buffers = group.method.local.objective.dtype, group.method.initial_buffers
+        dtype = group.method.local.objective.dtype
+        buffers = group.method.initial_buffers
         return _Joined(RoundDecoder(welcome, dtype, self._model, buffers), group, claims, welcome)
 
     async def _attach_script(self, welcome: Welcome, group: DeviceGroup) -> None:
@@ -309,13 +312,15 @@ class Client:
             fix = "pass one --device, and append the script's command, as in: -- python train.py"
             raise ConfigError(f"{problem}; {fix}", key="--device", code="missing")
         welcome.check_compatibility(self.attack)
-        (device,), (key,) = group.devices, group.keys
+        (device,) = group.devices
+        (key,) = group.keys
         await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
         stage.scripts[device] = self.script
 
     def _begin(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
-        self._last_welcome, self._history = run, StateHistory()
+        self._last_welcome = run
+        self._history = StateHistory()
         self._own_data = self._arithmetic = self._model = self._protected = None
         self._close_files()
         commits = run.audited and needs_commitments(run.device_state)
@@ -324,7 +329,8 @@ class Client:
     def _close_files(self) -> None:
         if self._files is not None:
             self._files.close()
-        self._files, self._has_loaded = None, False
+        self._files = None
+        self._has_loaded = False
 
     async def _states_before(
         self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
@@ -361,7 +367,9 @@ class Client:
             payloads = self._committed(group.devices, payloads, before, after)
         if (evaluator := local.evaluator) is None:
             return Computed(payloads)
-        round, model, buffers = assignment.round, assignment.model, assignment.buffers
+        round = assignment.round
+        model = assignment.model
+        buffers = assignment.buffers
         own = {i: evaluator.round_metrics(i, round, model, buffers) for i in group.devices}
         metrics = [own.get(device, {}) for device in self.devices]
         report = encode_report(round, metrics) if any(metrics) else b""

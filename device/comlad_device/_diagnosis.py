@@ -127,7 +127,8 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
     if keys is None:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         return context
     try:
         context.load_verify_locations(cadata=keys.ca.decode("ascii"))
@@ -168,7 +169,8 @@ def _explain_own_certificate(keys: Keys | None) -> Failure:
     if keys is None:
         return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
     start, end = _validity(keys.certificate)
-    file, dates = keys.directory / "cert.pem", f"{_PERIOD.format(start, end)}; {_now()}"
+    file = keys.directory / "cert.pem"
+    dates = f"{_PERIOD.format(start, end)}; {_now()}"
     fix = "check the server's clock, and that this is a device or watcher certificate"
     reason = f"the server rejected {file} ({dates}); {fix} from the server's CA"
     return Failure(Cause.DATES if datetime.now(UTC) < start else Cause.KEYS, reason)

@@ -28,7 +28,8 @@ from comlad_device._rpc import TrainStream, fetch_dataset
 logger = logging.getLogger(__name__)
 
 # Twice the largest protobuf message. Each file counts as at least 1 MiB, which bounds their number.
-_MAX_CACHE_BYTES, _MIN_FILE_BYTES = 2**32, 2**20
+_MAX_CACHE_BYTES = 2**32
+_MIN_FILE_BYTES = 2**20
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-([0-9]+)")
 
@@ -43,7 +44,8 @@ class Datasets:
     """
 
     def __init__(self, cache: Path | Literal["auto"] | None = None, what: str = "dataset") -> None:
-        self._cache, self._what = cache, what
+        self._cache = cache
+        self._what = what
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
         self._received = bytearray()
@@ -62,7 +64,10 @@ class Datasets:
         if not _FILE_NAME.fullmatch(name := f"{digest.hex()}-{size}"):
             raise MessageError("the dataset's digest is not a SHA-256", key="dataset_sha256")
         if name != self._name:
-            self._name, self._file, self._received, self._arrays = name, None, bytearray(), None
+            self._name = name
+            self._file = None
+            self._received = bytearray()
+            self._arrays = None
         while self._arrays is None:
             if size and not self._received:
                 self._open(size)
@@ -73,7 +78,8 @@ class Datasets:
                 async for chunk in fetch_dataset(channel, token, announced, offset, self._what):
                     self._received += chunk
                     self._save()
-            data, self._received = bytes(self._received), bytearray()
+            data = bytes(self._received)
+            self._received = bytearray()
             try:
                 self._arrays = decode_dataset(data, digest)
             except MessageError:
@@ -119,7 +125,8 @@ class Datasets:
             self._disable(error)
 
     def _discard(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         try:
             if file is not None:
                 file.unlink(missing_ok=True)
@@ -192,6 +199,7 @@ class FinalModelRequest:
                 directory, welcome.problem, local.objective, model, buffers, description=description
             )
             logger.info("saved the final model in %s", directory)
-        evaluator, ids = local.evaluator, welcome.devices
+        evaluator = local.evaluator
+        ids = welcome.devices
         metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []
         return encode_report(rounds, metrics)

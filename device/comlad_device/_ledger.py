@@ -61,7 +61,9 @@ class Ledger:
 
     def __init__(self, path: Path, max_epsilon: float, delta: float) -> None:
         check_guarantee(max_epsilon, delta, ("--max-epsilon", "--delta"))
-        self.max_epsilon, self.delta, self._path = max_epsilon, delta, path
+        self.max_epsilon = max_epsilon
+        self.delta = delta
+        self._path = path
         self._budget = mu_of(max_epsilon, delta) ** 2 * (1 + _ROUNDING)
         self._current: int | None = None  # the line of the current run
         self._planned = 0  # the planned number of rounds of the current run
@@ -104,7 +106,8 @@ class Ledger:
         line = len(entries) - bool(entries and not entries[-1].rounds)
         for i, entry in enumerate(entries):
             if (entry.run, entry.noise, entry.finished) == (run.run, run.noise, False):
-                line, run = i, replace(run, started=entry.started, rounds=entry.rounds)
+                line = i
+                run = replace(run, started=entry.started, rounds=entry.rounds)
         needed = replace(run, rounds=max(rounds - run.rounds, 1)).mu_squared
         if (total := self._spent + needed) > self._budget:
             raise ConfigError(
@@ -114,7 +117,8 @@ class Ledger:
                 key="--max-epsilon",
             )
         self._write(line, run)
-        self._current, self._planned = line, rounds
+        self._current = line
+        self._planned = rounds
 
     def spend(self) -> int:
         """Record one more round and return the round count; raise ConfigError if over budget."""
@@ -177,7 +181,8 @@ class Ledger:
                 os.ftruncate(self._file, len(self._entries) * _LINE_BYTES)
                 raise self._error("cannot be written (the disk is full)", "unwritable")
             os.fsync(self._file)
-        self._entries[line : line + 1], self._ahead = [entry], ahead
+        self._entries[line : line + 1] = [entry]
+        self._ahead = ahead
 
     def _check_file(self) -> None:
         with self._writing():

@@ -79,7 +79,9 @@ class OwnData:
 
     def claims(self, welcome: Welcome, arrays: Arrays) -> ReadyClaims:
         """The statistics of the training data `arrays` that the experiment or --report needs."""
-        problem, devices, claims = welcome.problem, list(welcome.devices), ReadyClaims()
+        problem = welcome.problem
+        devices = list(welcome.devices)
+        claims = ReadyClaims()
         if self._reports or states_samples_at_join(problem):
             claims = claims._replace(samples=tuple(arrays["sizes"][devices].tolist()))
         if self._reports:

@@ -32,7 +32,9 @@ class _TimedSteps:
     """Implements `Steps`: stops before the first step that is expected to end too late."""
 
     def __init__(self, count: int, seconds: float, clock: _Clock) -> None:
-        self._count, self._seconds, self._clock = count, seconds, clock
+        self._count = count
+        self._seconds = seconds
+        self._clock = clock
         self._is_measured = False
 
     def __iter__(self) -> Iterator[int]:

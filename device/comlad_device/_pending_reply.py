@@ -49,7 +49,8 @@ class PendingReply:
         self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
     ) -> None:
         """Start a reply after `discard`. If it `may_block`, it always runs in a thread."""
-        loop, is_full = asyncio.get_running_loop(), assignment.full_round
+        loop = asyncio.get_running_loop()
+        is_full = assignment.full_round
         in_thread = may_block or self._seconds.get(is_full, math.inf) > _LONG_COMPUTATION_S
 
         def timed() -> Computed:
@@ -94,7 +95,8 @@ class PendingReply:
     async def discard(self) -> None:
         """Forget the reply. A computation cannot be interrupted, so this waits for its end."""
         if self._reply is not None:
-            (_, payloads), self._reply = self._reply, None
+            (_, payloads) = self._reply
+            self._reply = None
             await payloads
 
 

@@ -68,7 +68,8 @@ def protected_group(
 
     Raises ConfigError if δ is too large for the number of records, or the ledger refuses the run.
     """
-    privacy, rounds = welcome.privacy, welcome.rounds
+    privacy = welcome.privacy
+    rounds = welcome.rounds
     assert privacy is not None
     records = arrays["sizes"][list(welcome.devices)].tolist()
     check_delta(privacy.delta, records)
@@ -99,7 +100,8 @@ def secret_noise(count: int) -> NDArray[np.float64]:
         block = noise[:, start : start + _BLOCK]
         bits = np.frombuffer(os.urandom(32 * block.size), np.uint64).reshape(2, 4, -1)
         uniform = (bits >> np.uint64(11)) * 2.0**-53
-        radii, angles = np.sqrt(-2 * np.log(1 - uniform[0])), 2 * np.pi * uniform[1]
+        radii = np.sqrt(-2 * np.log(1 - uniform[0]))
+        angles = 2 * np.pi * uniform[1]
         block[:] = (radii * np.cos(angles)).sum(axis=0), (radii * np.sin(angles)).sum(axis=0)
     return noise.ravel()[:count] / 2
 
@@ -117,7 +119,9 @@ class _ProtectedMechanism:
     _vectors: NDArray[Any] = field(init=False)
 
     def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
-        round, model, subsets = batch.round, batch.model, batch.subsets[:, 0]
+        round = batch.round
+        model = batch.model
+        subsets = batch.subsets[:, 0]
         asked = subsets.tolist()
         # One entry covers all devices of the process only if no record is in two vectors.
         if len({*asked}.intersection(self._group.devices)) < len(asked):
@@ -143,7 +147,8 @@ class _WithoutRecords(Objective):
     dimension = 0  # replaces the read-only property of `Objective`
 
     def __init__(self, objective: Objective) -> None:
-        self.dtype, self.dimension = objective.dtype, objective.dimension
+        self.dtype = objective.dtype
+        self.dimension = objective.dimension
         self._initial = objective.initial
 
     def initial(self, rng: Generator) -> NDArray[Any]:

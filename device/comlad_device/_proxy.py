@@ -59,7 +59,8 @@ class Proxy:
 
 def proxy_for(server: str) -> Proxy | None:
     """The proxy for HOST:PORT; None for loopback, hosts in no_proxy, and non-http proxies."""
-    (variable, url), (_, exceptions) = _first_set(_PROXIES), _first_set(_EXCEPTIONS)
+    (variable, url) = _first_set(_PROXIES)
+    (_, exceptions) = _first_set(_EXCEPTIONS)
     host = split_address(server)[0].lower()
     is_excepted = any(_matches(host, entry.strip()) for entry in exceptions.lower().split(","))
     if not url or is_loopback(server) or is_excepted:

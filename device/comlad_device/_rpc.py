@@ -69,7 +69,8 @@ class TrainStream:
         """Save the server's status before a failed write makes gRPC replace it with INTERNAL."""
         if not self.ended.done():
             self.ended.set_result(None)
-        code, details = _result_now(self._call.code()), _result_now(self._call.details()) or ""
+        code = _result_now(self._call.code())
+        details = _result_now(self._call.details()) or ""
         if code is not None and (code != grpc.StatusCode.INTERNAL or is_error_page(details)):
             self._status = code, details
 
@@ -110,8 +111,10 @@ async def fetch_estimator_state(
     stream: TrainStream, group: DeviceGroup, assignment: Assignment, slot: int
 ) -> StateVectors | None:
     """Download the estimator state of `group.devices[slot]`; None if the round has closed."""
-    estimator, width = group.method.estimator, group.method.width
-    device, plan_id = group.devices[slot], assignment.plan_id
+    estimator = group.method.estimator
+    width = group.method.width
+    device = group.devices[slot]
+    plan_id = assignment.plan_id
     request = pb.FetchEstimatorStateRequest(device_id=device, plan_id=plan_id, token=stream.token)
     limit = estimator_state_bound(width, estimator.state_size.server)
     size = estimator.state_size.server * width * np.dtype(group.method.dtype).itemsize
@@ -150,7 +153,9 @@ class TransferLog:
     def __init__(
         self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._action, self._total, self._clock = action, total, clock
+        self._action = action
+        self._total = total
+        self._clock = clock
         self.done = self._offset = done
         self._started = self._logged = clock()
 

@@ -92,7 +92,8 @@ class StateFiles:
             for device, state in after.items():
                 if state is not before.get(device):
                     simulated = state.simulated and written(state.simulated)
-                    estimator, attack = written(state.estimator), written(state.attack)
+                    estimator = written(state.estimator)
+                    attack = written(state.attack)
                     states[device] = DeviceState(estimator, attack, simulated)
         return states
 
@@ -102,7 +103,8 @@ class StateFiles:
 
         def name_of(vector: NDArray[Any]) -> str:
             used.add(name := self._write(vector))
-            self._vectors[name], self._names[id(vector)] = vector, name
+            self._vectors[name] = vector
+            self._names[id(vector)] = name
             return name
 
         try:
@@ -140,5 +142,6 @@ class StateFiles:
         if name not in self._vectors:
             path = self.directory / name
             vector = np.asarray(np.load(path, "r" if path.stat().st_size > _MAPPED_BYTES else None))
-            self._vectors[name], self._names[id(vector)] = vector, name
+            self._vectors[name] = vector
+            self._names[id(vector)] = name
         return self._vectors[name]

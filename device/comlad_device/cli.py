@@ -77,7 +77,8 @@ def _client_with_privacy(options: Namespace) -> "Client":
 
     client = honest_client(options)
     client.final = FinalModelRequest(options.save) if options.save or options.report else None
-    client.reports, client.simulates_privacy = options.report, options.simulate_privacy
+    client.reports = options.report
+    client.simulates_privacy = options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
         return client
     if None in (options.ledger, options.max_epsilon, options.data):

@@ -30,7 +30,8 @@ from comlad_device._proxy import proxy_for
 logger = logging.getLogger(__name__)
 
 # The backoff range. Jitter multiplies each pause by 1 to 2, so devices do not retry in lockstep.
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 4.0
+_FIRST_PAUSE_S = 0.2
+_LONGEST_PAUSE_S = 4.0
 _ABSENT_PAUSE_S = 0.5  # the longest pause while nothing listens, when retries cost nothing
 _STABLE_S = 2.0  # a connection that lasts this long resets the backoff
 _REPEAT_S = 60.0  # the minimum interval between log lines about the same failure
@@ -120,7 +121,8 @@ class Connector:
             logger.warning("connection to the server lost (%s); reconnecting", reason)
             if monotonic() - self._since >= _STABLE_S:
                 self._pause_s = 0.0
-            self._is_admitted, self._since = False, monotonic()
+            self._is_admitted = False
+            self._since = monotonic()
         else:
             self._log(f"not admitted at {self.server} yet", reason, kind)
         self._lengthen_pause(_LONGEST_PAUSE_S)
@@ -172,7 +174,9 @@ class Connector:
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
 
     def _log(self, state: str, reason: str, kind: object = None) -> None:
-        self._reason, now, kind = reason, monotonic(), kind or reason
+        self._reason = reason
+        now = monotonic()
+        kind = kind or reason
         if now - self._logged.get(kind, -math.inf) >= _REPEAT_S:
             self._logged[kind] = now
             logger.warning("%s: %s; trying again", state, reason, extra={"reason": reason})
@@ -201,7 +205,8 @@ class Connector:
 
     async def _report_retransmissions(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
         # Only this host's kernel knows how much of the uplink was lost.
-        request, reported = pb.ReportRetransmissionsRequest, pb.ReportRetransmissionsRequest()
+        request = pb.ReportRetransmissionsRequest
+        reported = pb.ReportRetransmissionsRequest()
         report: Any = channel.unary_unary(_REPORT, request.SerializeToString)
         while tcp.is_remote:
             await asyncio.sleep(grpc_settings.RETRANSMISSIONS_S)

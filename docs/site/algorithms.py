@@ -55,7 +55,8 @@ def _escape(text: str) -> str:
 
 
 def _kappa_table() -> str:
-    settings, rows = [(100, 20), (100, 30), (20, 4)], []
+    settings = [(100, 20), (100, 30), (20, 4)]
+    rows = []
     for kind, component in sorted(REGISTRIES["aggregators"].builtin.items()):
         has_defaults = all(field.default is not MISSING for field in fields(component))
         if has_defaults and isinstance(aggregator := component(), CertifiedAggregator):

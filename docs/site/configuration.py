@@ -163,7 +163,8 @@ def schema() -> Schema:
 def _family(name: str) -> dict[str, Schema]:
     """The definitions of a table with a `kind`, and of each of its kinds."""
     kinds, default = FAMILIES[name]
-    shared, tables = _shared_keys(name), {}
+    shared = _shared_keys(name)
+    tables = {}
     for kind, cls in kinds.items():
         table = tables[f"{name}.{kind}"] = _table(cls)
         table.pop("required", None)  # see `_strict`
@@ -225,7 +226,9 @@ def _table(cls: type) -> Schema:
 
 @cache
 def _table_json(cls: type) -> str:
-    hints, meanings, keys = get_type_hints(cls), parameter_meanings(cls), dict[str, Any]()
+    hints = get_type_hints(cls)
+    meanings = parameter_meanings(cls)
+    keys = dict[str, Any]()
     for number, field in enumerate(fields(cls)):
         default = field.default if field.default_factory is MISSING else field.default_factory()
         options = {"alias": field.name, "description": meanings.get(field.name)}
@@ -241,7 +244,8 @@ def _table_json(cls: type) -> str:
 
 def _with_placeholders(hint: Any) -> Any:
     """Replace nested tables with empty models, for which pydantic writes references."""
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Union, UnionType):
         return reduce(operator.or_, map(_with_placeholders, arguments))
     if origin is tuple:

@@ -68,8 +68,11 @@ class AuditDriver(ServerHook):
     def __init__(
         self, auditor: Auditor, connections: Connections, directory: Path, peers: Peers
     ) -> None:
-        self._auditor, self._method, self._connections = auditor, auditor.method, connections
-        self._peers, self._directory = peers, directory
+        self._auditor = auditor
+        self._method = auditor.method
+        self._connections = connections
+        self._peers = peers
+        self._directory = directory
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._uploads: dict[StateRequest, _Upload] = {}
         state = self._method.state
@@ -77,7 +80,8 @@ class AuditDriver(ServerHook):
         self._max_bytes = estimator_state_bound(self._method.width, vectors)
         self._seconds = math.inf  # the duration of the last computation
         # The duration of a round excludes audits, which an attacker could prolong.
-        self._audited_at, self._longest_round_s = -math.inf, 0.0
+        self._audited_at = -math.inf
+        self._longest_round_s = 0.0
         self._is_stopped = False
         self._build = describe_build()
         # Attackers may know the seed, so the draws come from the operating system.
@@ -126,11 +130,13 @@ class AuditDriver(ServerHook):
         self._request_states(closed)
 
     def _request_states(self, closed: ClosedRound) -> None:
-        devices, now = self._connections.roster.devices, time.monotonic()
+        devices = self._connections.roster.devices
+        now = time.monotonic()
         # An honest device may first have to finish its next reply.
         silence_s = 2 * (devices.deadline_s or max(SILENCE_S / 2, self._longest_round_s))
         timer_of = cache(lambda _: ProgressTimer(now, silence_s, devices.min_bytes_per_s))
-        stream_of, byte_count = self._connections.stream_of, closed.opened.byte_count
+        stream_of = self._connections.stream_of
+        byte_count = closed.opened.byte_count
         self._uploads = {
             request: _Upload(byte_count, timer_of(stream_of(request.device)))
             for request in self._auditor.audit.wanted()
@@ -146,7 +152,9 @@ class AuditDriver(ServerHook):
             if (stream := self._connections.stream_of(device := request.device)) is None:
                 upload.awaited_until = min(upload.awaited_until, now + _RECONNECT_S)
             elif stream is not upload.stream:
-                upload.stream, upload.data, upload.awaited_until = stream, bytearray(), math.inf
+                upload.stream = stream
+                upload.data = bytearray()
+                upload.awaited_until = math.inf
                 with suppress(ConnectionError):
                     stream.send(message := encode_state_request(request))
                     stream.due_chunks += self._max_bytes // STATE_CHUNK_BYTES + 1
@@ -159,7 +167,8 @@ class AuditDriver(ServerHook):
         """Receive a StateChunk. One that arrives too late is dropped."""
         if not (self._auditor.has_commitments and starts_with_event(data, "state_chunk")):
             return False
-        chunk, status = parse_state_chunk(data), Status.RESOURCE_EXHAUSTED
+        chunk = parse_state_chunk(data)
+        status = Status.RESOURCE_EXHAUSTED
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
         stream.due_chunks -= 1
         if stream.due_chunks < 0:
@@ -233,7 +242,8 @@ class AuditDriver(ServerHook):
     def _decode(self, upload: _Upload | None) -> StateVectors | None:
         if upload is not None and upload.is_complete:
             with suppress(MessageError):
-                width, dtype = self._method.width, self._method.dtype
+                width = self._method.width
+                dtype = self._method.dtype
                 return decode_estimator_state(bytes(upload.data), width, dtype) or None
         return None
 
@@ -242,7 +252,8 @@ class Rollbacks(ServerHook):
     """Runs the search of a `Rollback` in a thread, so that the server stays responsive."""
 
     def __init__(self, rollback: Rollback, connections: Connections) -> None:
-        self._rollback, self._connections = rollback, connections
+        self._rollback = rollback
+        self._connections = connections
 
     async def closing(self) -> None:
         """Raises RoundError if the run is stopped. A resumed run then searches again."""

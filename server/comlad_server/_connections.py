@@ -39,7 +39,8 @@ from comlad_server.checkpoints import ServerTotals
 # The first and the longest suspension of a device whose stream was cut off.
 _SUSPENSION_S = 1.0, 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
-_MAX_JOINS, _JOIN_PERIOD_S = 8, 1.0
+_MAX_JOINS = 8
+_JOIN_PERIOD_S = 1.0
 # The time for which the summary waits if all devices that need the final model are disconnected.
 _RETURN_S = 5.0
 
@@ -48,7 +49,9 @@ class Connections:
     """The streams of all device processes, and the round that is open on them."""
 
     def __init__(self, roster: Roster, totals: ServerTotals, observe: Observer) -> None:
-        self.roster, self.totals, self.observe = roster, totals, observe
+        self.roster = roster
+        self.totals = totals
+        self.observe = observe
         self.hooks: list[ServerHook] = []
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.ready_devices: set[int] = set()  # the ids of the devices on these streams
@@ -78,7 +81,8 @@ class Connections:
         """Pass a message to the open round; raises MessageError if the stream must be cut off."""
         if self.run_is_over:
             return
-        opened, exchange = self._open, self.dispatcher.owed_by(stream)
+        opened = self._open
+        exchange = self.dispatcher.owed_by(stream)
         if exchange is not None and data == WORKING:  # not counted, since it depends on timing
             exchange.working(time.monotonic())
             return
@@ -134,7 +138,8 @@ class Connections:
 
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
-        cohort, number = opened.cohort, opened.plan.round
+        cohort = opened.cohort
+        number = opened.plan.round
         for kind, known in (("rejected", cohort.rejected.items()), ("stray", opened.replies.stray)):
             # Read from the end, so that earlier faults are not visited again for every reply.
             newest = [*islice(reversed(known), len(known) - self._faults[kind])]
@@ -303,7 +308,8 @@ class Connections:
             stream.end(refusal)
 
     def _refusal(self, stream: Stream) -> MessageError | None:
-        banned, first = self.roster.banned, stream.devices[0]
+        banned = self.roster.banned
+        first = stream.devices[0]
         if not all(device in banned for device in stream.devices):
             return None
         reason = f"excluded by an audit: device {first} was {banned[first]}"

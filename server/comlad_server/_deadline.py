@@ -10,13 +10,17 @@ from comlad_server._connections import Connections
 from comlad_server._recorder import Recorder
 
 # The intervals between measurements of the devices' progress, and between log lines about it.
-_MEASURE_S, _LOG_S = 1.0, 30.0
+_MEASURE_S = 1.0
+_LOG_S = 30.0
 
 
 class ReplyWait:
     def __init__(self, opened: OpenRound, connections: Connections, recorder: Recorder) -> None:
-        self._cohort, self._connections, self._recorder = opened.cohort, connections, recorder
-        self._roster, self._dispatcher = connections.roster, connections.dispatcher
+        self._cohort = opened.cohort
+        self._connections = connections
+        self._recorder = recorder
+        self._roster = connections.roster
+        self._dispatcher = connections.dispatcher
         self._devices = self._roster.devices
         self._logged_at = time.monotonic()
         self._elapsed = 0.0  # since the broadcast, at the last test of the grace period
@@ -28,8 +32,11 @@ class ReplyWait:
         deadlines, or let the round be skipped. A round is never skipped before its deadline,
         because devices that send invalid replies could otherwise use up all rounds.
         """
-        cohort, devices, dispatcher = self._cohort, self._devices, self._dispatcher
-        seconds, left = devices.deadline_s or SHORTEST_DEADLINE_S, devices.repeats
+        cohort = self._cohort
+        devices = self._devices
+        dispatcher = self._dispatcher
+        seconds = devices.deadline_s or SHORTEST_DEADLINE_S
+        left = devices.repeats
         while not await self._wait_one_deadline(seconds):
             too_few = self._roster.shortfall(cohort)
             if too_few is None or self._roster.may_skip(cohort):
@@ -42,14 +49,18 @@ class ReplyWait:
                 raise RoundError(reason, code=too_few.code)
             self._connections.emit("repeated", round=cohort.round, reason=reason, left=left)
             await wait_until_startable(self._connections, self._recorder)
-            seconds, left = devices.deadline_s or SILENCE_S, left - 1
+            seconds = devices.deadline_s or SILENCE_S
+            left = left - 1
             dispatcher.repeat_deadline()
 
     async def _wait_one_deadline(self, seconds: float) -> bool:
         """Wait until the round may close or its deadline passes; return True if the run is over."""
-        connections, dispatcher, cohort = self._connections, self._dispatcher, self._cohort
+        connections = self._connections
+        dispatcher = self._dispatcher
+        cohort = self._cohort
         now = time.monotonic()
-        end, next_check = now + seconds, now + min(seconds, _MEASURE_S)
+        end = now + seconds
+        next_check = now + min(seconds, _MEASURE_S)
         while not self._may_close():
             if (now := time.monotonic()) >= next_check:
                 dispatcher.measure_progress()
@@ -103,10 +114,13 @@ class ReplyWait:
 
 async def wait_for_devices(connections: Connections, max_connections: float) -> None:
     """Wait for all devices, or until the quorum has been connected for one deadline."""
-    roster, devices = connections.roster, connections.roster.devices
-    ready, present = connections.ready, connections.ready_devices
+    roster = connections.roster
+    devices = connections.roster.devices
+    ready = connections.ready
+    present = connections.ready_devices
     deadline_s = devices.deadline_s or SHORTEST_DEADLINE_S
-    had_quorum, end = False, time.monotonic() + deadline_s
+    had_quorum = False
+    end = time.monotonic() + deadline_s
     # Not `absent_devices`, which would visit all devices at every join.
     while missing := devices.count - len(present) - len(set(roster.excluded) - present):
         has_quorum = len(present) >= (devices.quorum or devices.count)
@@ -128,7 +142,8 @@ async def wait_for_devices(connections: Connections, max_connections: float) -> 
 
 
 async def wait_until_startable(connections: Connections, recorder: Recorder) -> None:
-    roster, next_event = connections.roster, -math.inf
+    roster = connections.roster
+    next_event = -math.inf
     if not roster.can_start(connections.ready_devices):
         await recorder.record_all()  # the wait may be long
     while not roster.can_start(connections.ready_devices):

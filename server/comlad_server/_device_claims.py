@@ -46,9 +46,11 @@ class Claims:
 
     def new_weight_warnings(self, roster: Roster, aggregation: Aggregation) -> list[str]:
         """Warn about sample counts that give too much weight, if a new device has joined."""
-        known, former = len(self.samples.keys() | roster.samples.keys()), self._warnings
+        known = len(self.samples.keys() | roster.samples.keys())
+        former = self._warnings
         if known > self._checked and (weighting := roster.weighting(self.samples)):
-            self._checked, self._warnings = known, weighting.warnings(aggregation)
+            self._checked = known
+            self._warnings = weighting.warnings(aggregation)
         return [warning for warning in self._warnings if warning not in former]
 
     def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
@@ -66,14 +68,17 @@ class Claims:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
             if report.round > self._rounds.get(device, -1):
-                self._rounds[device], self._reports[device] = report.round, report
+                self._rounds[device] = report.round
+                self._reports[device] = report
 
     def take_reports(self) -> dict[int, SiteReport]:
-        reports, self._reports = self._reports, {}
+        reports = self._reports
+        self._reports = {}
         return reports
 
     def take_mismatched(self) -> dict[int, str]:
-        builds, self._mismatched = self._mismatched, {}
+        builds = self._mismatched
+        self._mismatched = {}
         return builds
 
 
@@ -127,7 +132,8 @@ class Fingerprints:
         return fingerprint
 
     def _effect(self) -> str:
-        prepared, text = self._prepared, "the run may not be bitwise reproducible"
+        prepared = self._prepared
+        text = "the run may not be bitwise reproducible"
         if isinstance(prepared.method.coding, DecodableCoding):
             rounding = prepared.method.rounding
             text += f"; decoding tolerates relative differences up to {rounding:.0e}"

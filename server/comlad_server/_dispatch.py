@@ -32,12 +32,16 @@ class Dispatcher:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         devices = roster.devices
-        self._roster, self._devices, self._streams, self._clock = roster, devices, streams, clock
+        self._roster = roster
+        self._devices = devices
+        self._streams = streams
+        self._clock = clock
         self._hooks = hooks
         self._byte_count = lambda: traffic.current  # at the time when a message is sent
         self.opened: OpenRound | None = None  # None between rounds
         self.awaited: set[int] = set()  # the devices whose replies the open round waits for
-        self._opened_at, self._uploads = 0.0, Uploads()
+        self._opened_at = 0.0
+        self._uploads = Uploads()
         self._exchanges: dict[int, Exchange] = {}
         self._stragglers = StragglerPolicy(devices, devices.deadline_s or SILENCE_S)
         self._overdue: set[int] = set()  # devices whose exchange the default deadline gave up on
@@ -47,7 +51,8 @@ class Dispatcher:
         """Send a round to the streams that owe no reply, and choose the devices to wait for."""
         self.opened, now = opened, self._clock()
         opened.inbox.uploads.take_over(self._uploads, opened.cohort.earlier_rounds.keys())
-        self._opened_at, self._uploads = now, opened.inbox.uploads
+        self._opened_at = now
+        self._uploads = opened.inbox.uploads
         for exchange in self._exchanges.values() if opened.plan.max_staleness else ():
             if not exchange.is_recent(opened):
                 exchange.broadcast = None  # frees the model of a process that never returns
@@ -82,7 +87,8 @@ class Dispatcher:
 
     def joined(self, stream: Stream) -> pb.Resume | None:
         """Offer a new stream to continue its process's exchange, and abandon all others."""
-        opened, offer = self.opened, None
+        opened = self.opened
+        offer = None
         for exchange in self._exchanges_of(stream.devices):
             if opened and exchange.can_resume(stream.devices, stream.process_key, opened):
                 received = opened.inbox.uploads.received(stream.devices)
@@ -93,7 +99,9 @@ class Dispatcher:
 
     def ready(self, stream: Stream, resume: pb.Resume | None) -> None:
         """Continue a stream's exchange if its process accepted the offer, or begin a new one."""
-        opened, exchange, now = self.opened, self.owed_by(stream), self._clock()
+        opened = self.opened
+        exchange = self.owed_by(stream)
+        now = self._clock()
         if exchange is not None and not self._resume(stream, exchange, resume):
             self._abandon(exchange)
         if opened is None or not self._catch_up(stream, opened, now):
@@ -134,20 +142,23 @@ class Dispatcher:
     def measure_progress(self) -> None:
         """Read the progress of all unfinished exchanges; call this about once a second."""
         assert self.opened is not None
-        now, method = self._clock(), self.opened.replies.method
+        now = self._clock()
+        method = self.opened.replies.method
         owed = [each for each in self._exchanges_of(self.opened.cohort.missing) if each.is_owed]
         # Until half have replied, the server's own link may be the bottleneck.
         sharing = len(owed) if self._median_s() == math.inf else 1
         for exchange in owed:
             if stream := self._streams.get(exchange.devices[0]):
-                total, max_bytes = stream.transferred(), exchange.max_bytes(method)
+                total = stream.transferred()
+                max_bytes = exchange.max_bytes(method)
                 exchange.progress.transferred(total, max_bytes, now, sharing)
         if not self._is_outage:
             self._give_up_disconnected(self._disconnected)
 
     def is_progressing(self, devices: Iterable[int]) -> bool:
         """Return True if the default deadline still waits for one of these devices."""
-        now, median_s = self._clock(), self._median_s()
+        now = self._clock()
+        median_s = self._median_s()
         return any(each.expires_at(median_s) > now for each in self._exchanges_of(devices))
 
     def has_transferred(self, devices: Iterable[int], seconds: float) -> bool:
@@ -200,7 +211,9 @@ class Dispatcher:
     ) -> None:
         for hook in self._hooks:
             hook.sending_round(stream.devices)
-        devices, base, plan = stream.devices, stream.base_for(opened.broadcast), opened.plan
+        devices = stream.devices
+        base = stream.base_for(opened.broadcast)
+        plan = opened.plan
         size = opened.broadcast.size(devices, base)
         progress = progress or Progress(now, self._devices.min_bytes_per_s)
         exchange = Exchange(
@@ -231,7 +244,8 @@ class Dispatcher:
     def _abandon(self, exchange: Exchange) -> None:
         if exchange.is_owed:
             self._roster.free(exchange.devices)
-        exchange.is_owed, exchange.broadcast = False, None
+        exchange.is_owed = False
+        exchange.broadcast = None
         self._overdue.difference_update(exchange.devices)
         if self.opened is not None:
             self.opened.inbox.uploads.forget(exchange.devices)

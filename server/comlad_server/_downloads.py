@@ -18,13 +18,17 @@ from comlad_server._stream import Stream
 
 # The time that a device may take without progress, for example to load its model. It doubles after
 # each timeout, so that a slow host succeeds eventually.
-_SILENCE_S, _MAX_DOUBLINGS = 600.0, 4
+_SILENCE_S = 600.0
+_MAX_DOUBLINGS = 4
 # A device that has been sent this many copies of its dataset, plus the spare bytes, must pause
 # between fetches. Each fetch has a minimum cost, because the server encodes the dataset for it.
-_FREE_COPIES, _SPARE_BYTES, _MIN_FETCH_BYTES = 4, 2**25, 2**20
+_FREE_COPIES = 4
+_SPARE_BYTES = 2**25
+_MIN_FETCH_BYTES = 2**20
 _PAUSE_S = 1.0, 60.0
 # The delay of the first "downloading" event, and the interval between later ones.
-_FIRST_REPORT_S, _REPORT_S = 2.0, 10.0
+_FIRST_REPORT_S = 2.0
+_REPORT_S = 10.0
 
 
 @dataclass(slots=True)
@@ -44,7 +48,8 @@ class Downloads:
     """The downloads of all streams; `min_rate` is [devices] min_bytes_per_s."""
 
     def __init__(self, min_rate: float, observe: Observer) -> None:
-        self._min_rate, self._observe = min_rate, observe
+        self._min_rate = min_rate
+        self._observe = observe
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
         self._sending = 0  # the number of transfers in progress
         # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
@@ -101,7 +106,8 @@ class Downloads:
                 self._throttle(stream, dataset.stop)
                 progress.dataset_bytes = dataset.stop
                 self._report_in(_FIRST_REPORT_S)
-            self._sending, sent = self._sending + 1, 0
+            self._sending = self._sending + 1
+            sent = 0
             try:
                 for chunk, size in chunks():
                     await write(chunk, size)

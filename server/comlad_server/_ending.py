@@ -19,7 +19,8 @@ from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
 # The time after which a connected device counts as late, and its increase per stream.
-_FINISH_S, _FINISH_PER_STREAM_S = 5.0, 0.003
+_FINISH_S = 5.0
+_FINISH_PER_STREAM_S = 0.003
 # The interval between checks for an acknowledgement.
 _POLL_S = 0.05
 
@@ -41,7 +42,8 @@ class FinalModelSender:
 
     def publish(self, prepared: Prepared, rounds: int, model: Vector, buffers: Vector) -> None:
         """Make the model available. It is encoded only if a process asks for it."""
-        self._rounds, description = rounds, describe_model(prepared, model)
+        self._rounds = rounds
+        description = describe_model(prepared, model)
         self._encode = cache(partial(encode_final_model, rounds, model, buffers, description))
 
     def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
@@ -86,10 +88,12 @@ class UnnotifiedDevices:
         self._observe = observe
         self._devices: set[int] = set()
         self._tasks: list[asyncio.Task[None]] = []
-        self._changed, self._is_stopped = asyncio.Event(), False
+        self._changed = asyncio.Event()
+        self._is_stopped = False
 
     def expect(self, devices: Collection[int], finished: bytes) -> None:
-        self.finished, self._devices = finished, set(devices)
+        self.finished = finished
+        self._devices = set(devices)
 
     async def tell(self, streams: Collection[Stream]) -> None:
         """Send Finished, and wait a few seconds. Unfinished streams continue until `close`."""

@@ -47,7 +47,8 @@ _PRINT_INTERVAL_S = 0.05
 # The minimum interval between two lines about rejected connections.
 _STRANGERS_S = 1.0
 # A straggler sends a stray reply in every round, so limit the lines per device and period.
-_STRAY_LINES, _STRAY_S = 3, 60.0
+_STRAY_LINES = 3
+_STRAY_S = 60.0
 # The minimum interval between two lines about the same certificate.
 _EXPIRY_S = 86400.0
 # The longest warning, in characters.
@@ -157,7 +158,9 @@ class EventLog:
         clock: Callable[[], float] = time.monotonic,
         date: Callable[[], float] = time.time,
     ) -> None:
-        self._devices, self._clock, self._date = devices, clock, date
+        self._devices = devices
+        self._clock = clock
+        self._date = date
         # Stray replies by device, in the last round with any.
         self._round = -1
         self._stray: Counter[int] = Counter()
@@ -170,7 +173,8 @@ class EventLog:
     def observe(self, event: Event) -> None:
         if "reason" in event:
             # A warning is the server's own text, and its end names the fix.
-            text, is_own = event["reason"], event["event"] == "warning"
+            text = event["reason"]
+            is_own = event["event"] == "warning"
             event = event | {"reason": printable(text, _MAX_WARNING) if is_own else printable(text)}
         if event["event"] == "downloading":
             self._downloading = set(event["devices"])
@@ -228,7 +232,8 @@ class EventLog:
             self._stray[device] += 1
             return
         if (now := self._clock()) - self._stray_since_s >= _STRAY_S:
-            self._stray_lines, self._stray_since_s = Counter(), now
+            self._stray_lines = Counter()
+            self._stray_since_s = now
         self._stray_lines[device] += 1
         if (lines := self._stray_lines[device]) <= _STRAY_LINES:
             self._stray[device] = 1
@@ -250,7 +255,8 @@ class EventLog:
             times = f" ({self._strangers} since the last report)" * (self._strangers > 1)
             fields = event | {"times": self._strangers}
             logger.warning("rejected connection: %s%s", event["reason"], times, extra=fields)
-            self._strangers, self._stranger_logged_s = 0, now
+            self._strangers = 0
+            self._stranger_logged_s = now
 
     def _log_expiring(self, expires: Mapping[str, float]) -> None:
         """Warn once a day about certificates that expire soon, with one line per expiry date."""

@@ -35,13 +35,16 @@ class Progress:
 
     def __init__(self, now: float, min_rate: float) -> None:
         self.active_at = -math.inf  # the last time at which a transfer reached the minimum rate
-        self._timer, self._min_rate = ProgressTimer(now, SILENCE_S, min_rate), min_rate
-        self._credited_bytes, self._computing_s = 0, 0.0
+        self._timer = ProgressTimer(now, SILENCE_S, min_rate)
+        self._min_rate = min_rate
+        self._credited_bytes = 0
+        self._computing_s = 0.0
         self._measured: tuple[int, float] | None = None  # the last byte count, and its time
 
     def transferred(self, total: int, max_bytes: int, now: float, sharing: int) -> None:
         """Credit the growth of `total`, up to `max_bytes`; `sharing` divides the minimum rate."""
-        (before, since), self._measured = self._measured or (total, now), (total, now)
+        (before, since) = self._measured or (total, now)
+        self._measured = (total, now)
         size = min(total - before, max_bytes - self._credited_bytes)
         if size > 0:  # a new stream counts from zero again
             self._credited_bytes += size

@@ -17,7 +17,8 @@ class JoinRateLimit:
     """Allows each device `max_joins` joins per period; a period starts with a join."""
 
     def __init__(self, max_joins: int, period_s: float) -> None:
-        self._max_joins, self._period_s = max_joins, period_s
+        self._max_joins = max_joins
+        self._period_s = period_s
         self._periods: dict[int, tuple[float, int]] = {}  # by device: start time, number of joins
 
     def is_exceeded(self, devices: Collection[int], now: float) -> bool:
@@ -40,7 +41,8 @@ class ExponentialBackoff:
     """
 
     def __init__(self, first_s: float, longest_s: float) -> None:
-        self._first_s, self._longest_s = first_s, longest_s
+        self._first_s = first_s
+        self._longest_s = longest_s
         self._last: dict[Hashable, _Suspension] = {}
         self._pruned_at = -math.inf
 
@@ -89,7 +91,8 @@ class StragglerPolicy:
         if not (seconds := self._backoff.suspended(now)):
             return connected
         late = sorted(connected & seconds.keys(), key=lambda device: (-seconds[device], device))
-        participants, spare = self._devices.participants, self._devices.tolerated_per_round
+        participants = self._devices.participants
+        spare = self._devices.tolerated_per_round
         if self._devices.quorum is not None:
             spare = min(spare, participants - self._devices.quorum)
         absent = participants - len(connected)
@@ -133,7 +136,8 @@ class ProgressTimer:
     """
 
     def __init__(self, now: float, silence_s: float, min_rate: float) -> None:
-        self._silence_s, self._min_rate = silence_s, min_rate
+        self._silence_s = silence_s
+        self._min_rate = min_rate
         self.expires_at = now + silence_s
 
     def advance(self, size: int, now: float, since: float | None = None) -> None:

@@ -75,7 +75,8 @@ class ServerOptions:
     def __post_init__(self) -> None:
         check_address("--listen", self.listen)
         check_keepalive(self.keepalive_s, self.max_outage_s)
-        every, table_s = self.checkpoint_every, self.table_s
+        every = self.checkpoint_every
+        table_s = self.table_s
         require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
         if self.stay_s is not None:
             require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")

@@ -39,7 +39,8 @@ from comlad_server.certificates import (
 logger = logging.getLogger(__name__)
 
 # The interval for polling the files, and the maximum interval between reports of expiry dates.
-_POLL_S, _REPORT_S = 1.0, 3600.0
+_POLL_S = 1.0
+_REPORT_S = 3600.0
 # Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
 _MAX_CALLS = 4
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -90,11 +91,13 @@ class Peers:
         call = Call(identity, certificate.serial_number, expires)
         if refusal := self._refusal(call):
             raise refusal
-        calls, most = self._calls[identity], _MAX_CALLS * identity.count
+        calls = self._calls[identity]
+        most = _MAX_CALLS * identity.count
         if role == "device" and len(calls) >= most:
             reason = f"the certificate of {identity} is limited to {most} concurrent calls"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
-        task, reasons = asyncio.current_task(), list[MessageError]()
+        task = asyncio.current_task()
+        reasons = list[MessageError]()
         assert task is not None  # gRPC runs each call in one
 
         def cancel(reason: MessageError) -> None:
@@ -135,17 +138,20 @@ class Peers:
         reported_s = -math.inf
         while (directory := self._directory) is not None:
             if (times := file_times(directory, "ca.pem", "cert.pem", "crl.pem")) != seen:
-                seen, self._should_report = times, True
+                seen = times
+                self._should_report = True
                 self._update_revocations(directory)
             now = time.monotonic()
             if self._should_report or now - reported_s >= _REPORT_S:
-                self._should_report, reported_s = False, now
+                self._should_report = False
+                reported_s = now
                 observe({"event": "certificates", "expires": self._expiry_dates(directory)})
             await asyncio.sleep(_POLL_S)
 
     def _read_revocations(self, directory: Path) -> None:
         """Read the list; raises ConfigError if it is invalid or older than the one in use."""
-        file, number = directory / "crl.pem", self._revoked.number
+        file = directory / "crl.pem"
+        number = self._revoked.number
         if file_times(directory, file.name) == (None,) and not self._revoked.dates:
             return  # the constructor has warned
         newer = read_revocation_list(file, read_keys(directory).ca)

@@ -46,8 +46,10 @@ class SentRounds(ServerHook):
     """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts."""
 
     def __init__(self, privacy: Privacy, rounds: int, results: Results) -> None:
-        self._privacy, self._rounds = privacy, rounds
-        self._path, self._by_device = results.directory / SENT_ROUNDS, Counter[int]()
+        self._privacy = privacy
+        self._rounds = rounds
+        self._path = results.directory / SENT_ROUNDS
+        self._by_device = Counter[int]()
         recorded = results.rounds + results.repeated_rounds  # the fallback if the file was lost
         with suppress(FileNotFoundError, ValueError):
             recorded = max(recorded, int(self._path.read_bytes()))

@@ -26,8 +26,10 @@ class Recorder:
     def __init__(
         self, session: Session, results: Results, checkpoints: Checkpoints, connections: Connections
     ) -> None:
-        self._session, self._results = session, results
-        self._checkpoints, self._connections = checkpoints, connections
+        self._session = session
+        self._results = results
+        self._checkpoints = checkpoints
+        self._connections = connections
         # The last closed round until it is recorded, and the seconds spent waiting and closing.
         self.closed: tuple[ClosedRound, float, float] | None = None
         self._evaluation: asyncio.Task[RoundRecord] | None = None  # in a thread
@@ -105,8 +107,10 @@ class Recorder:
         if self._evaluation is not None:
             if not self._evaluation.done():
                 await asyncio.wait([self._evaluation])
-            evaluation, self._evaluation = self._evaluation, None
-            waiting, self._waiting = self._waiting, []
+            evaluation = self._evaluation
+            self._evaluation = None
+            waiting = self._waiting
+            self._waiting = []
             self._write([evaluation.result(), *waiting])
 
     def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
@@ -129,7 +133,8 @@ class Recorder:
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
         if self._saving is not None and not self._saving.done():
             return
-        results, connections = self._results, self._connections
+        results = self._results
+        connections = self._connections
         if not (self._session.is_resumable and self._checkpoints.due(results.rounds, at_the_end)):
             return
         snapshot = self._session.snapshot()
@@ -140,7 +145,8 @@ class Recorder:
         self._saving = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:
-        started, rounds = time.perf_counter(), checkpoint.snapshot.round
+        started = time.perf_counter()
+        rounds = checkpoint.snapshot.round
         try:
             # A checkpoint refers to the rounds before it, which must be on the disk first.
             await asyncio.to_thread(self._results.sync)

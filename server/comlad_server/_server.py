@@ -46,7 +46,8 @@ _GRACE_S = 5.0
 
 async def run_program(prepared: Prepared, options: ServerOptions, observer: Observer) -> None:
     """Run `serve`, and stop the run on a signal."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Future[str]()
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Future[str]()
 
     def on_signal(number: signal.Signals) -> None:
         loop.call_soon_threadsafe(stop.set_result, f"stopped by {number.name}")
@@ -76,7 +77,9 @@ async def serve(
     )
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
-    out, resumed, finished = options.out, None, None
+    out = options.out
+    resumed = None
+    finished = None
     if options.resume and options.resume_from is None:
         finished = finished_summary(out, prepared)
     if finished is not None:
@@ -84,9 +87,11 @@ async def serve(
     elif options.resume:
         prepared = with_checkpoint_scales(out, prepared, options.resume_from)
         resumed = find_checkpoint(out, prepared, options.resume_from)
-    experiment, max_connections = prepared.experiment, connection_limit(prepared)
+    experiment = prepared.experiment
+    max_connections = connection_limit(prepared)
     server, address = listen(prepared, options, credentials, max_connections)
-    tracker, log = StatusTracker(experiment, resumed), EventLog(experiment.devices.count)
+    tracker = StatusTracker(experiment, resumed)
+    log = EventLog(experiment.devices.count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop, _GRACE_S)
@@ -106,8 +111,10 @@ async def serve(
         with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(out, prepared, options.checkpoint_every, results.rounds)
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
-            traffic, unnotified = run.connections.traffic, run.connections.unnotified
-            traffic.congestion, traffic.links = congestion, links
+            traffic = run.connections.traffic
+            unnotified = run.connections.unnotified
+            traffic.congestion = congestion
+            traffic.links = links
             run.service.add_to(server)
             stop.add_done_callback(lambda _: run.stop(stop.result()))
             stack.callback(unnotified.close)
@@ -129,7 +136,8 @@ def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer)
     connections.run_is_over = True
     connections.traffic.close((), Totals(0))  # the summary is final
     with suppress(OSError, ValueError):  # devices are then only told that the run is over
-        model, path = np.load(out / "model.npy", mmap_mode="r"), out / "buffers.npy"
+        model = np.load(out / "model.npy", mmap_mode="r")
+        path = out / "buffers.npy"
         buffers = np.load(path) if path.exists() else NO_BUFFERS
         connections.final.publish(prepared, rounds, model, buffers)
     return connections

@@ -41,7 +41,8 @@ _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
 _JOIN_S = 20.0
 # The number of dataset digests that are cached, and the size up to which the data is cached too.
-_MAX_DIGESTS, _MAX_CACHED_BYTES = 2**12, 2**12
+_MAX_DIGESTS = 2**12
+_MAX_CACHED_BYTES = 2**12
 _WHILE_CONNECTED = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
@@ -49,10 +50,13 @@ class TrainingService:
     """Implements TrainingService from proto/comlad/v1/training.proto."""
 
     def __init__(self, prepared: Prepared, connections: Connections, peers: Peers) -> None:
-        self._prepared, self._connections, self._peers = prepared, connections, peers
+        self._prepared = prepared
+        self._connections = connections
+        self._peers = peers
         peers.on_revoked = connections.roster.revoke
         problem = prepared.experiment.problem
-        needs_samples, columns = states_samples_at_join(problem), len(open_columns(problem))
+        needs_samples = states_samples_at_join(problem)
+        columns = len(open_columns(problem))
         self._parse_ready = partial(parse_ready, needs_samples=needs_samples, columns=columns)
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
         # Cached: if every join hashed the data, one process could slow down the server.
@@ -82,7 +86,8 @@ class TrainingService:
 
     def announce_scales(self, prepared: Prepared) -> None:
         """Send the feature scales to the connected devices; later ones get them in Welcome."""
-        self._prepared, self._welcome = prepared, shared_welcome(prepared)
+        self._prepared = prepared
+        self._welcome = shared_welcome(prepared)
         message = encode_scaled_problem(prepared.experiment.problem)
         for stream in self._connections.streams.values():
             stream.send(message)
@@ -100,7 +105,8 @@ class TrainingService:
         try:
             with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = self._connections.of_token(request.token, call.identity)
-                subsets, offset = self._prepared.subsets_for(stream.devices), request.offset
+                subsets = self._prepared.subsets_for(stream.devices)
+                offset = request.offset
                 final = self._connections.final.dataset(stream, request.sha256)
                 (size, sha256), small = final or self._describe(subsets)
                 if sha256 != request.sha256:
@@ -123,7 +129,8 @@ class TrainingService:
     async def fetch_estimator_state(
         self, request: pb.FetchEstimatorStateRequest, context: _Context
     ) -> None:
-        connections, device = self._connections, request.device_id
+        connections = self._connections
+        device = request.device_id
         try:
             with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = connections.of_token(request.token, call.identity)
@@ -162,7 +169,9 @@ class TrainingService:
             stream.backoff_keys = (*stream.devices, call.identity)
         # The certificate's owner may have lost a connection that still looks open here.
         resume = self._connections.join(stream, replace=call.identity is not None)
-        devices, token, shared = stream.devices, stream.token, self._welcome
+        devices = stream.devices
+        token = stream.token
+        shared = self._welcome
         digest, _ = self._describe(self._prepared.subsets_for(devices))
         stream.send(encode_welcome(self._prepared, devices, digest, token, resume, shared=shared))
         self._peers.joined |= dict.fromkeys(devices, call)
@@ -232,7 +241,8 @@ class TrainingService:
             raise
 
     async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
-        connections, devices = self._connections, stream.devices
+        connections = self._connections
+        devices = stream.devices
         event = await self._fingerprints.compare(devices, claims.arithmetic)
         is_match = event is not None and event["event"] == "arithmetic_match"
         if event and connections.claims.set_build(devices, event["build"], not is_match):

@@ -19,7 +19,8 @@ class SlowDevices:
     """Measures the time that devices need for the rounds whose deadline they miss."""
 
     def __init__(self, devices: Devices, warn: Callable[[Iterable[str]], None]) -> None:
-        self._deadline_s, self._warn = devices.deadline_s, warn
+        self._deadline_s = devices.deadline_s
+        self._warn = warn
         self._max_staleness = devices.max_staleness
         self._expired: Counter[int] = Counter()  # asynchronous replies that were too stale
         self._overdue: dict[int, Exchange] = {}  # the latest one of each device
@@ -42,7 +43,8 @@ class SlowDevices:
 
     def closed(self, closed: ClosedRound) -> None:
         """Log a device's first expired reply, and then the second, fourth, eighth and so on."""
-        cohort, max_staleness = closed.opened.cohort, closed.opened.plan.max_staleness
+        cohort = closed.opened.cohort
+        max_staleness = closed.opened.plan.max_staleness
         if not (max_staleness and cohort.too_late):
             return
         self._expired.update(cohort.too_late.keys())
@@ -62,7 +64,8 @@ class SlowDevices:
         absent = [i for i in rare if i not in self._overdue]
         causes = [(absent, "no update arrived in the other rounds; check the device log")]
         if unfinished:
-            overdue, now = [self._overdue[i] for i in unfinished], time.monotonic()
+            overdue = [self._overdue[i] for i in unfinished]
+            now = time.monotonic()
             size = readable_bytes(max(each.down_bytes for each in overdue))
             remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
             if self._deadline_s is not None:

@@ -53,7 +53,8 @@ class Stream:
 
     def set_model(self, model_id: int | None) -> None:
         """Record the model that the process claims to have already."""
-        self._sent, self._takes_updates = model_id, model_id is not None
+        self._sent = model_id
+        self._takes_updates = model_id is not None
 
     def base_for(self, broadcast: Broadcast) -> int | None:
         """The id of the process's model, if it can receive this round as a change to that model."""
@@ -133,10 +134,12 @@ class Stream:
         if self._queue:
             return self._queue.popleft()
         if self._checkpoints is not None or self._round is None:
-            message, self._checkpoints = self._checkpoints, None
+            message = self._checkpoints
+            self._checkpoints = None
             return message
         model_id, messages = self._round
         message, is_last = next(messages)
         if is_last:  # not after the write, which the process's reply may overtake
-            self._sent, self._round = model_id, None
+            self._sent = model_id
+            self._round = None
         return message

@@ -27,7 +27,8 @@ from comlad_server._stream import Stream
 # The interval at which connections without a stream are counted.
 _SWEEP_S = 1.0
 # At the end of a run: the longest wait for bytes that are under way, and the polling interval.
-_SETTLE_S, _POLL_S = 2.5, 0.05
+_SETTLE_S = 2.5
+_POLL_S = 0.05
 _NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
 
@@ -35,7 +36,9 @@ class _Meter:
     """The bytes of one connection that have not been counted yet."""
 
     def __init__(self, tcp: TcpCounter, stream: Stream) -> None:
-        self.tcp, self.stream, self.is_ready = tcp, stream, False
+        self.tcp = tcp
+        self.stream = stream
+        self.is_ready = False
         self.claimed = 0  # the bytes that the device claims to have lost
         self.previous: _Meter | None = None  # of the devices' connection before this one
         self._received = self._sent = 0
@@ -50,15 +53,19 @@ class _Meter:
 
     def claim(self, total: int) -> int:
         """Record a claimed total of lost bytes, and return its increase."""
-        before, self.claimed = self.claimed, max(self.claimed, total)
+        before = self.claimed
+        self.claimed = max(self.claimed, total)
         return self.claimed - before
 
     def take(self, byte_count: ByteCount) -> tuple[int, int]:
         """Count the messages that have left, and return the new (up, down) TCP bytes."""
-        info, received, sent = self.tcp.read(), self._received, self._sent
+        info = self.tcp.read()
+        received = self._received
+        sent = self._sent
         while self._unsent and self._unsent[0][0] <= info.sent_once:
             byte_count.add_message(*self._unsent.popleft()[1])
-        self._received, self._sent = info.received, info.sent
+        self._received = info.received
+        self._sent = info.sent
         return info.received - received, info.sent - sent
 
 
@@ -70,7 +77,8 @@ class TrafficCounter:
         self.congestion = CongestionControl()
         self.current = setup  # the byte count of the open round, if there is one
         self._unrecorded: dict[int, ByteCount] = {}  # by round
-        self._setup, self._observe = setup, observe
+        self._setup = setup
+        self._observe = observe
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
         self._ended: set[str] = set()  # the peers whose connections have outlived their streams
@@ -98,11 +106,15 @@ class TrafficCounter:
         if peer not in self._meters and not self._is_closed and (tcp := self._sockets.find(peer)):
             meter = self._meters[peer] = _Meter(tcp, stream)
             if previous := self._latest.get(stream.devices[0]):
-                meter.previous, previous.previous = previous, None
+                meter.previous = previous
+                previous.previous = None
             self._latest[stream.devices[0]] = meter
         if meter is not None:
             self._ended.discard(peer)
-            meter.stream, meter.is_ready, stream.tcp, stream.meter = stream, False, meter.tcp, meter
+            meter.stream = stream
+            meter.is_ready = False
+            stream.tcp = meter.tcp
+            stream.meter = meter
         if warning := self.congestion.apply(stream.tcp, unquote(peer).partition(":")[2]):
             self._observe({"event": "warning", "reason": warning})
         try:
@@ -172,7 +184,9 @@ class TrafficCounter:
         for count in self._unrecorded.values():
             unfinished.add_bytes(table := count.to_json())
             self._observe({"event": "unfinished", "traffic": table})
-        self._meters, self._ended, self._is_closed = {}, set(), True
+        self._meters = {}
+        self._ended = set()
+        self._is_closed = True
 
     def _meter_of(self, stream: Stream) -> _Meter | None:
         meter = self._meters.get(stream.peer)
@@ -238,7 +252,8 @@ class LinkCounter:
         names -= {stream.interface for stream in others}
         now = _read_counters() if names else {}
         for name in sorted(names):
-            before, after = self._before.get(name, _NO_TRAFFIC), now.get(name, _NO_TRAFFIC)
+            before = self._before.get(name, _NO_TRAFFIC)
+            after = now.get(name, _NO_TRAFFIC)
             self._before[name] = after
             traffic = Traffic(*(b - a for a, b in zip(before, after, strict=True)))
             # Counters decrease if the interface was removed: its last traffic is unknown.

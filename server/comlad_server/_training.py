@@ -39,8 +39,11 @@ class TrainingRun:
         observe: Observer,
         peers: Peers,
     ) -> None:
-        self._prepared, self._results, self._checkpoints = prepared, results, checkpoints
-        experiment, resumed = prepared.experiment, results.resumed
+        self._prepared = prepared
+        self._results = results
+        self._checkpoints = checkpoints
+        experiment = prepared.experiment
+        resumed = results.resumed
         self._session = session = Session(prepared, None if resumed is None else resumed.snapshot)
         self.connections = connections = Connections(session.roster, results.totals, observe)
         for hook in session.hooks:  # the server's counterpart of each feature that needs I/O
@@ -59,9 +62,11 @@ class TrainingRun:
 
     async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
         """Run all rounds, and return the summary; it is written even if RoundError is raised."""
-        session, connections = self._session, self.connections
+        session = self._session
+        connections = self.connections
         if (resumed := self._results.resumed) is not None:
-            round, again = resumed.snapshot.round, self._results.repeated_rounds
+            round = resumed.snapshot.round
+            again = self._results.repeated_rounds
             connections.emit("resumed", round=round, file=str(resumed.path), again=again)
         if earlier := connections.totals.unfinished.bytes_to_json():
             connections.emit("unfinished", traffic=earlier)
@@ -97,8 +102,11 @@ class TrainingRun:
         return summary
 
     async def _run_rounds(self) -> None:
-        session, connections, recorder = self._session, self.connections, self._recorder
-        claims, aggregation = connections.claims, self._prepared.experiment.aggregator
+        session = self._session
+        connections = self.connections
+        recorder = self._recorder
+        claims = connections.claims
+        aggregation = self._prepared.experiment.aggregator
         while not session.is_over:
             if not session.roster.can_start(connections.ready_devices):
                 connections.close()
@@ -158,7 +166,9 @@ class TrainingRun:
         self.service.announce_scales(self._prepared)
 
     async def _write_results(self, transport: str) -> dict[str, Any]:
-        session, connections, totals = self._session, self.connections, self._results.totals
+        session = self._session
+        connections = self.connections
+        totals = self._results.totals
         ended = time.monotonic()
         for hook in connections.hooks:
             hook.stop()
@@ -191,7 +201,9 @@ class TrainingRun:
 
     async def _deliver_final_model(self) -> bool:
         """Send the final model and collect its metrics; return True if any device wanted it."""
-        session, connections, final = self._session, self.connections, self.connections.final
+        session = self._session
+        connections = self.connections
+        final = self.connections.final
         recorded = session.recorded_state
         final.publish(self._prepared, session.state.round, recorded.model, recorded.buffers)
         if not final.pending:

@@ -28,7 +28,8 @@ _CALLS_PER_CONNECTION = 4
 _MORE_CONNECTIONS = 128
 # Each connection uses its socket and a duplicate descriptor for counting bytes. The other files
 # are reserved, so that the server can always write its results.
-_FILES_PER_CONNECTION, _OTHER_FILES = 2, 128
+_FILES_PER_CONNECTION = 2
+_OTHER_FILES = 128
 _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
@@ -40,7 +41,8 @@ def listen(
 ) -> tuple[grpc.aio.Server, str]:
     """Create a server that is bound to --listen, and return it with its actual address."""
     limits = transport_options(prepared, max_connections, options.keepalive_s, options.max_outage_s)
-    server, address = grpc.aio.server(options=limits), options.listen
+    server = grpc.aio.server(options=limits)
+    address = options.listen
     try:
         if credentials is None:
             port = server.add_insecure_port(address)
@@ -74,7 +76,8 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
     """Load the credentials from a directory; they are reloaded when the files change."""
     keys = read_keys(directory, SERVER)
-    configuration, path = _checked_configuration(keys), keys.directory / "key.pem"
+    configuration = _checked_configuration(keys)
+    path = keys.directory / "key.pem"
     if (mode := path.stat().st_mode & 0o777) & 0o004 and os.name == "posix":
         text = "every user of this host can read %s (mode %o); run chmod 600 on it"
         logger.warning(text, path, mode)
@@ -116,7 +119,8 @@ def transport_options(
     prepared: Prepared, max_connections: int, keepalive_s: float, max_outage_s: float
 ) -> list[tuple[str, int]]:
     problem = prepared.experiment.problem
-    columns, has_reports = len(open_columns(problem)), is_on_devices(problem)
+    columns = len(open_columns(problem))
+    has_reports = is_on_devices(problem)
     largest = transport_bound(prepared.method, columns, has_reports=has_reports)
     return [
         # A second server must fail to listen on the port, not share it.

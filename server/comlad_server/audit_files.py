@@ -48,7 +48,8 @@ def write_audit(
     directory: Path, auditor: Auditor, keys: Mapping[int, DeviceKey] | None = None
 ) -> tuple[Finding, ...]:
     """Flush the files of a completed audit to disk, and return its findings."""
-    audit, round = auditor.audit, auditor.audit.plan.round
+    audit = auditor.audit
+    round = auditor.audit.plan.round
     assert audit.record is not None
     if auditor.settings.keep_replies:
         arrays: dict[str, Any] = {}

@@ -54,7 +54,8 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
 def check_dates(keys: Keys) -> None:
     now = datetime.now(UTC)
     for path, certificate in _certificates(keys).items():
-        first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+        first = certificate.not_valid_before_utc
+        last = certificate.not_valid_after_utc
         if not first <= now <= last:
             problem = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}, but it is "
             problem += f"now {now:%Y-%m-%d %H:%M} UTC; renew it with comlad keys --sign or --renew"
@@ -64,7 +65,8 @@ def check_dates(keys: Keys) -> None:
 async def wait_for_clock(directory: Path) -> None:
     """Wait until the certificate is valid; a host without a battery boots with an old date."""
     for seconds in count():
-        keys, now = read_keys(directory, SERVER), datetime.now(UTC)
+        keys = read_keys(directory, SERVER)
+        now = datetime.now(UTC)
         path = keys.directory / "cert.pem"
         if (first := _load(path, keys.certificate).not_valid_before_utc) <= now:
             return

@@ -26,7 +26,8 @@ from comlad.errors import ConfigError
 from comlad.files import replacing
 
 _FORMAT = 6
-_HEADER, _MODEL = "header", "model"
+_HEADER = "header"
+_MODEL = "model"
 _DIGEST_BYTES = 32
 _LARGE_BYTES = 2**24
 DEVICE_STATES = Path("checkpoints", "devices")  # the --state of devices that `comlad run` starts
@@ -40,7 +41,8 @@ def write_checkpoint(
     path: Path, header: Mapping[str, Any], arrays: Mapping[str, NDArray[np.generic]]
 ) -> None:
     """Write a checkpoint, or raise OSError and leave no partial file."""
-    header, arrays = {"format": _FORMAT, **header}, dict(arrays)
+    header = {"format": _FORMAT, **header}
+    arrays = dict(arrays)
     try:
         if arrays[_MODEL].nbytes >= _LARGE_BYTES:
             with replacing(path.with_suffix(".npy")) as file:
@@ -64,7 +66,8 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
             file.seek(0)
             arrays = dict(np.load(file, allow_pickle=False))
         header = json.loads(arrays.pop(_HEADER).tobytes())
-        version, _ = header["format"], header["experiment"]
+        version = header["format"]
+        _ = header["experiment"]
         if _MODEL in header:
             with (model := path.with_suffix(".npy")).open("rb") as file:
                 if _digest(file).hex() != header[_MODEL]:
@@ -139,7 +142,8 @@ def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 def _digest(file: BinaryIO, omitted: int = 0) -> bytes:
     """The SHA-256 of a file without its last `omitted` bytes, which remain to be read."""
-    left, digest = file.seek(0, os.SEEK_END) - omitted, sha256()
+    left = file.seek(0, os.SEEK_END) - omitted
+    digest = sha256()
     file.seek(0)
     while left > 0 and (data := file.read(min(left, 2**20))):
         digest.update(data)

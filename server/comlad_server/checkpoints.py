@@ -79,7 +79,8 @@ class ServerTotals:
     def restore(self, resumed: Checkpoint | None, again: int, summary: Mapping[str, Any]) -> None:
         """Continue after a restart that repeats `again` rounds; a summary has newer traffic."""
         table = {} if resumed is None else resumed.totals
-        self._seconds_before, self.strangers = table.get("seconds", 0.0), table.get("strangers", 0)
+        self._seconds_before = table.get("seconds", 0.0)
+        self.strangers = table.get("strangers", 0)
         if resumed is not None:
             restart = {"round": resumed.snapshot.round, "again": again}
             self._resumed = [*table.get("resumed", ()), restart]
@@ -242,12 +243,16 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
     for name in sorted({**present, **earlier}, key=lambda name: name == "rounds"):
-        old, new, key = earlier.get(name), present.get(name), name
+        old = earlier.get(name)
+        new = present.get(name)
+        key = name
         if old == new:
             continue
         if isinstance(old, dict) and isinstance(new, dict):
             changed = next(k for k in {"kind": None} | new | old if old.get(k) != new.get(k))
-            old, new, key = old.get(changed), new.get(changed), f"[{name}] {changed}"
+            old = old.get(changed)
+            new = new.get(changed)
+            key = f"[{name}] {changed}"
         hint = (
             "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
             "final_wait_s, min_bytes_per_s, max_staleness, grace, too_few, "

@@ -57,7 +57,8 @@ def main(arguments: list[str] | None = None) -> None:
             experiment.name, resume=options.resume, overwrite=options.overwrite
         )
         options.stay_s = None if options.hold else options.stay
-        options.table_s, options.keepalive_s = options.table, options.keepalive
+        options.table_s = options.table
+        options.keepalive_s = options.keepalive
         server_options = ServerOptions(*(getattr(options, f.name) for f in fields(ServerOptions)))
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))

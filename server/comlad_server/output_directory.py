@@ -45,7 +45,8 @@ def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
     previous = directory = Path("out", name)
     numbers = count(2)
     while _contents(directory) and (resume or not overwrite):
-        previous, directory = directory, Path("out", f"{name}-{next(numbers)}")
+        previous = directory
+        directory = Path("out", f"{name}-{next(numbers)}")
     return previous if resume else directory
 
 
@@ -76,7 +77,8 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
     run. Without a checkpoint it may start again only if no model was saved, as after a crash.
     """
     if resumed is not None:
-        finished, own = _finished_rounds(directory), (directory / "checkpoints").resolve()
+        finished = _finished_rounds(directory)
+        own = (directory / "checkpoints").resolve()
         is_own = resumed.path is None or resumed.path.parent.resolve() == own
         if finished is None or (is_own and resumed.snapshot.round >= finished):
             return

@@ -71,7 +71,8 @@ class Results(AbstractContextManager["Results"]):
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
             check_no_results(directory, resumed, resume=resume)
-        self.directory, self.resumed = directory, resumed
+        self.directory = directory
+        self.resumed = resumed
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.totals = ServerTotals(experiment.devices.count)
@@ -130,7 +131,8 @@ class Results(AbstractContextManager["Results"]):
             with _name_in_error(self.directory / "rounds.jsonl"):
                 self._rounds.truncate(before)
                 raise
-        self.rounds, self._chain = self.rounds + 1, chain
+        self.rounds = self.rounds + 1
+        self._chain = chain
 
     def rounds_bytes(self) -> int:
         return self._rounds.tell()
@@ -140,14 +142,16 @@ class Results(AbstractContextManager["Results"]):
 
     def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
         """Write the models, and summary.json last: its presence marks the results as complete."""
-        problem, objective = prepared.experiment.problem, prepared.objective
+        problem = prepared.experiment.problem
+        objective = prepared.objective
         if (best := session.best) is not None:
             with _exporting(self.directory / BEST) as draft:
                 description = describe_model(prepared, best.model)
                 write_model_directory(
                     draft, problem, objective, best.model, best.buffers, description=description
                 )
-        model, buffers = session.recorded_state.model, session.recorded_state.buffers
+        model = session.recorded_state.model
+        buffers = session.recorded_state.buffers
         description = describe_model(prepared, model)
         if len(buffers):
             with _name_in_error(path := self.directory / "buffers.npy"), replacing(path) as file:

@@ -30,7 +30,8 @@ class SideProcess:
         communicate: Callable[[socket.socket], object] = lambda link: link.recv(1),
         descriptors: Sequence[int] = (),
     ) -> None:
-        self._warn, self._is_killed = warn, False
+        self._warn = warn
+        self._is_killed = False
         self._process: subprocess.Popen[bytes] | None = None
         self._files = ExitStack()
         try:

@@ -91,13 +91,15 @@ def run_honestly(program: Path, address: str) -> subprocess.CompletedProcess[str
 
 def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> None:
     (script,) = code_blocks(read_page("docs/guides/other-languages.md"), "sh")
-    out, file = program.parent / "out", program.with_name("experiment.toml")
+    out = program.parent / "out"
+    file = program.with_name("experiment.toml")
 
     run_script(script, program.parents[2])
 
     built_in = read_experiment_file(file, ["attack={kind='sign-flip',factor=-10}"])
     run_simulated(prepare(built_in), tmp_path)
-    model, expected = np.load(out / "node" / "model.npy"), np.load(tmp_path / "model.npy")
+    model = np.load(out / "node" / "model.npy")
+    expected = np.load(tmp_path / "model.npy")
     np.testing.assert_allclose(model, expected, rtol=0, atol=1e-12)
     assert summary_in(out / "node")["accuracy"] > 0.9
     assert summary_in(out / "mean")["accuracy"] < 0.2

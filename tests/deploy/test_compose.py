@@ -15,7 +15,8 @@ from expected_errors import raises
 from comlad_deploy.compose import compose_file, write_compose
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
-COMPOSE, SCRIPTS = DEPLOY / "compose", DEPLOY / "docker" / "bin"
+COMPOSE = DEPLOY / "compose"
+SCRIPTS = DEPLOY / "docker" / "bin"
 
 
 def read_compose(count: int, own_data: bool = False) -> dict[str, Any]:
@@ -47,7 +48,8 @@ def test_has_a_service_for_each_device(count: int) -> None:
 
 def test_only_this_host_can_open_the_dashboard() -> None:
     compose = read_compose(2)
-    server, device = compose["services"]["server"], compose["services"]["device-0"]
+    server = compose["services"]["server"]
+    device = compose["services"]["device-0"]
 
     host, _, port = server["environment"]["DASHBOARD"].partition(":")
 

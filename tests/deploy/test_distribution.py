@@ -59,7 +59,8 @@ def test_the_sdist_builds_a_complete_wheel_that_works_in_a_clean_environment(
 
     run(tools / "twine", "check", "--strict", wheel, sdist, cwd=tmp_path)
     with zipfile.ZipFile(wheel) as built, tarfile.open(sdist) as sources:
-        installed, packed = set(built.namelist()), [Path(name) for name in sources.getnames()]
+        installed = set(built.namelist())
+        packed = [Path(name) for name in sources.getnames()]
     packages = [f"{root}/comlad*" for root in ("common", "server", "device", "deploy")]
     tracked = run("git", "ls-files", *packages, cwd=ROOT).splitlines()
     assert {name.partition("/")[2] for name in tracked} - installed == set()

@@ -12,7 +12,8 @@ from comlad_deploy.emulation import Counters, Measurements, summarize
 from comlad_deploy.emulation._measurements import ExchangeTimer
 from comlad_deploy.emulation._relay import _Queue
 
-UP, DOWN = True, False
+UP = True
+DOWN = False
 
 
 def started(channel: Channel) -> _Queue:

@@ -18,7 +18,8 @@ from comlad_lab.cli import main
 from comlad_server.certificates import check_keys
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 
 
 def names_in(directory: Path) -> list[str]:

@@ -46,9 +46,11 @@ def objects_of(deployment: Deployment) -> dict[tuple[str, str], dict[str, Any]]:
 
 OBJECTS = objects_of(Deployment(EXPERIMENT))
 # These two are not in the schema of Kubernetes.
-MONITOR, _ = OBJECTS.pop(("PodMonitor", "comlad-server")), OBJECTS.pop(("Kustomization", ""))
+MONITOR = OBJECTS.pop(("PodMonitor", "comlad-server"))
+_ = OBJECTS.pop(("Kustomization", ""))
 SERVER = OBJECTS["StatefulSet", "comlad-server"]
-DEVICES, BYZANTINE = OBJECTS["Job", "comlad-devices"], OBJECTS["Job", "comlad-byzantine"]
+DEVICES = OBJECTS["Job", "comlad-devices"]
+BYZANTINE = OBJECTS["Job", "comlad-byzantine"]
 PODS = {
     thing["metadata"]["name"]: thing["spec"]["template"] for thing in (SERVER, DEVICES, BYZANTINE)
 }
@@ -145,7 +147,8 @@ def test_byzantine_devices_read_the_servers_experiment() -> None:
 def test_a_pod_gets_only_the_key_of_its_index(job: dict[str, Any], tmp_path: Path) -> None:
     spec = job["spec"]["template"]["spec"]
     (step,) = spec["initContainers"]
-    everything, own = tmp_path / "all", tmp_path / "own"
+    everything = tmp_path / "all"
+    own = tmp_path / "own"
     for index in range(job["spec"]["completions"]):
         shutil.rmtree(everything, ignore_errors=True)
         shutil.rmtree(own, ignore_errors=True)
@@ -246,7 +249,8 @@ def test_selectors_match_the_right_pods() -> None:
             if selector.items() <= pod["metadata"]["labels"].items()
         }
 
-    server, devices = {"comlad-server"}, {"comlad-devices", "comlad-byzantine"}
+    server = {"comlad-server"}
+    devices = {"comlad-devices", "comlad-byzantine"}
     inward = OBJECTS["NetworkPolicy", "comlad-server"]["spec"]
     outward = OBJECTS["NetworkPolicy", "comlad-devices"]["spec"]
     assert found_by(OBJECTS["Service", "comlad-server"]["spec"]["selector"]) == server

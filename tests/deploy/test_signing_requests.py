@@ -63,7 +63,8 @@ def listed(kind: str) -> list[str]:
 
 def can_connect(server_site: str, client_site: str) -> bool:
     """Return True if gRPC completes a mutual TLS handshake with these keys."""
-    own, peer = read_keys(Path(server_site)), read_keys(Path(client_site))
+    own = read_keys(Path(server_site))
+    peer = read_keys(Path(client_site))
     server = grpc.server(ThreadPoolExecutor(1))
     credentials = grpc.ssl_server_credentials([(own.key, own.certificate)], own.ca, True)
     port = server.add_secure_port("127.0.0.1:0", credentials)
@@ -136,7 +137,8 @@ def test_grpc_cannot_use_the_unsupported_keys(algorithm: str) -> None:
     enroll("server", "server")
     openssl_request("site", algorithm)
     key = x509.load_pem_x509_csr(Path("site/request.csr").read_bytes()).public_key()
-    ca, now = load_authority(Path("ca")), datetime.now(UTC)
+    ca = load_authority(Path("ca"))
+    now = datetime.now(UTC)
     Path("site/cert.pem").write_bytes(
         to_pem(issue_certificate(ca, key, WATCHER, now, timedelta(1)))
     )
@@ -268,7 +270,8 @@ def test_a_new_server_receives_earlier_revocations() -> None:
 
 
 def test_compares_fingerprints() -> None:
-    key, ca = keys("site", request=True)["fingerprint"], keys("ca", list=True)["ca_fingerprint"]
+    key = keys("site", request=True)["fingerprint"]
+    ca = keys("ca", list=True)["ca_fingerprint"]
 
     with raises("mismatch", "--fingerprint"):
         sign("site", "0", fingerprint=ca)

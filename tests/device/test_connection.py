@@ -39,7 +39,8 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
     reason: str,
 ) -> None:
     make_keys(tmp_path / "others", 1)
-    directories, address = {"ours": keys, "others": tmp_path / "others"}, free_address()
+    directories = {"ours": keys, "others": tmp_path / "others"}
+    address = free_address()
     own = directories.get(of_client)
 
     def run_device() -> str:
@@ -52,7 +53,8 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
         return str(caught.value)
 
     with ThreadPoolExecutor() as threads:
-        early, watcher = threads.submit(run_device), threads.submit(watch, address, own)
+        early = threads.submit(run_device)
+        watcher = threads.submit(watch, address, own)
         wait_until(lambda: caplog.text.count("yet: connection refused") == 2, "their lines")
         with loopback_server(SMALL, tmp_path, listen=address, keys=directories.get(of_server)):
             assert early.result(PATIENCE_S) == run_device()
@@ -66,7 +68,8 @@ def test_a_device_outlasts_a_server_with_other_keys_and_the_loss_of_its_own(
 ) -> None:
     monkeypatch.setattr(connection, "_LONGEST_PAUSE_S", 0.1)
     make_keys(others := tmp_path / "others", 4)
-    own, address = Path(shutil.copytree(keys / "device-0", tmp_path / "own")), free_address()
+    own = Path(shutil.copytree(keys / "device-0", tmp_path / "own"))
+    address = free_address()
 
     with ThreadPoolExecutor() as threads:
         with loopback_server(SMALL, tmp_path, listen=address, keys=keys) as server:

@@ -68,7 +68,8 @@ def test_names_the_dates_of_an_invalid_server_certificate(
 ) -> None:
     own = Path(shutil.copytree(keys / "server", tmp_path / "server"))
     authority = Authority(load_key(keys / "ca.key"), load_certificate(keys / "ca.pem"))
-    identity, now = SERVER, datetime.now(UTC)
+    identity = SERVER
+    now = datetime.now(UTC)
     key = load_key(own / "key.pem").public_key()
     (own / "cert.pem").write_bytes(
         to_pem(issue_certificate(authority, key, identity, now + begin, DAY))
@@ -76,7 +77,8 @@ def test_names_the_dates_of_an_invalid_server_certificate(
 
     found = reason(own, keys / "device-0")
 
-    first, last = now + begin - timedelta(hours=1), now + begin + DAY
+    first = now + begin - timedelta(hours=1)
+    last = now + begin + DAY
     dates = f"from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M} UTC"
     assert found is not None
     assert dates in found

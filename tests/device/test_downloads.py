@@ -24,7 +24,8 @@ class Server:
     def __init__(self, first: int = 0) -> None:
         self.values = np.arange(first, first + 1000)
         encoded = encode_dataset({"values": self.values})
-        self.data, self.sha256 = b"".join(encoded.pieces), encoded.digest().sha256
+        self.data = b"".join(encoded.pieces)
+        self.sha256 = encoded.digest().sha256
         self.offsets: list[int] = []
         self.breaks_at: int | None = None
 
@@ -55,7 +56,8 @@ def fetch_from_fake_server(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_continues_an_interrupted_download(tmp_path: Path, restarts: bool) -> None:
-    server, datasets = Server(), Datasets(tmp_path if restarts else None)
+    server = Server()
+    datasets = Datasets(tmp_path if restarts else None)
     server.breaks_at = 3000
 
     with pytest.raises(ConnectionError):
@@ -82,7 +84,8 @@ def test_caches_privately_in_the_xdg_directory(
 @pytest.mark.parametrize(("size", "offsets"), [(10**5, [0]), (500, [500, 0])])
 def test_replaces_a_corrupt_file(tmp_path: Path, size: int, offsets: list[int]) -> None:
     Server()(Datasets(tmp_path))
-    (file,), server = tmp_path.iterdir(), Server()
+    (file,) = tmp_path.iterdir()
+    server = Server()
     file.write_bytes(bytes(size))
 
     server(Datasets(tmp_path))
@@ -139,7 +142,8 @@ def test_evicts_only_the_least_recently_used_dataset(
 def test_warns_once_and_continues_if_the_cache_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
-    datasets, limits = Datasets(tmp_path), resource.getrlimit(resource.RLIMIT_FSIZE)
+    datasets = Datasets(tmp_path)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     if fault == "not a directory":
         datasets = Datasets(Path(os.devnull, "cache"))
     elif fault == "no home":

@@ -12,7 +12,8 @@ from comlad_device.cli import _fill_in
 @pytest.mark.parametrize("seconds", [None, 0, 5])
 def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> None:
     unset: dict[str, Any] = dict.fromkeys(["server", "device", "keys", "connect_timeout"])
-    options, script = Namespace(**unset, insecure=False), Mock()
+    options = Namespace(**unset, insecure=False)
+    script = Mock()
     script.join_options.return_value = {"connect_timeout": seconds, "insecure": False}
 
     _fill_in(options, script)

@@ -123,7 +123,8 @@ def test_refuses_a_round_after_the_file_was_deleted(file: Path) -> None:
 
 def test_survives_half_a_line(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spend(file, 1, ends=True)
-    before, write = file.read_bytes(), os.write
+    before = file.read_bytes()
+    write = os.write
     monkeypatch.setattr(os, "write", lambda handle, data: write(handle, data[:100]))
 
     with raises("unwritable", "--ledger"):

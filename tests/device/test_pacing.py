@@ -55,7 +55,8 @@ def arguments(*assignments: str) -> list[list[str]]:
 def test_sleeps_for_the_rest_of_the_time(
     seconds: float, expected: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    times, slept = iter([0.0, seconds]), list[float]()
+    times = iter([0.0, seconds])
+    slept = list[float]()
     with monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", lambda: next(times))
         patch.setattr(time, "sleep", slept.append)

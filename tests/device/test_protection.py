@@ -297,7 +297,8 @@ def test_a_record_that_overflows_costs_no_copy_of_all(tmp_path: Path, deviation:
         data="devices", shape=(100,), means=(0,) * 100, deviations=(deviation,) * 100
     )
     arrays = device_arrays(problem, read_device_samples(problem, str(file), [0], private=True), 1)
-    objective, clips = problem.objective(Data(arrays)), np.where(arrays["is_empty"], 0, 1.0)
+    objective = problem.objective(Data(arrays))
+    clips = np.where(arrays["is_empty"], 0, 1.0)
 
     tracemalloc.start()  # in place of the time, which a server would measure
     total = objective.clipped_gradients(np.zeros(101), np.zeros(1, np.intp), clips)
@@ -353,8 +354,10 @@ def test_secret_noise_is_normal_and_independent(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.torch
 def test_stays_if_the_servers_scales_make_a_network_overflow(server: Hostile) -> None:
     first = welcome(problem={"model": "mlp", "means": [30, 0], "deviations": [1e-30, 1]})
-    first.problem.kind, first.dimension = "torch", 502
-    first.downlink_bits, first.initial_key = 8, bytes(16)
+    first.problem.kind = "torch"
+    first.dimension = 502
+    first.downlink_bits = 8
+    first.initial_key = bytes(16)
     round = round_of(0)
     round.model_float32 = np.linspace(-1e9, 1e9, 502, dtype=np.float32).tobytes()
 

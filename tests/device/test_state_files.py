@@ -32,7 +32,8 @@ def replies(
 
     `last` is the reply that the server has accepted before the first of these rounds.
     """
-    group, first = PREPARED.device_group(), first_plan(PREPARED).assignment_for([0])
+    group = PREPARED.device_group()
+    first = first_plan(PREPARED).assignment_for([0])
     sent: list[bytes | None] = []
     with closing(StateFiles(directory, run)) as files:
         history = files.load()

@@ -230,7 +230,8 @@ def test_requests_again_after_a_reply_of_another_process() -> None:
 
 
 def test_keeps_its_state_before_sending() -> None:
-    client, group = Client("nowhere:0", (0,)), group_of(0)
+    client = Client("nowhere:0", (0,))
+    group = group_of(0)
     assignment = plan_round(PREPARED.method, initial_state(PREPARED)).assignment_for([0])
 
     client._compute(group, assignment, {})  # none of its messages is sent

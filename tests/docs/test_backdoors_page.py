@@ -23,7 +23,8 @@ def defense(name: str, **keys: float) -> Aggregator:
 def test_flame_averages_the_clipped_cluster_of_hdbscan(seed: int) -> None:
     from sklearn.cluster import HDBSCAN
 
-    rng, n = fresh_rng(seed), 8 + seed
+    rng = fresh_rng(seed)
+    n = 8 + seed
     vectors = rng.normal(rng.normal(0, 1, (3, 20))[rng.integers(3, size=n)], 1 + seed % 3)
     options = {"min_samples": 1, "metric": "cosine", "allow_single_cluster": True, "copy": True}
     admitted = vectors[HDBSCAN(n // 2 + 1, **options).fit_predict(vectors) == 0]

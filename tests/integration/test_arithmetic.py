@@ -113,7 +113,8 @@ def test_codes_decode_every_round(
 def test_names_a_device_with_different_arithmetic_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    usual, other = Welcome.arithmetic, Arithmetic(bytes(32), "MKL\n")
+    usual = Welcome.arithmetic
+    other = Arithmetic(bytes(32), "MKL\n")
     monkeypatch.setattr(
         Welcome, "arithmetic", lambda self, of: other if self.devices == (3,) else usual(self, of)
     )
@@ -187,7 +188,8 @@ def test_repetitions_name_the_rounds_that_only_they_decode(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     with loopback_server(SMALL | CYCLIC, tmp_path) as server, server.devices(range(4)):
-        summary, out = server.finish(), server.out
+        summary = server.finish()
+        out = server.out
     lines = [line | {"decode_failed": line["round"] in (2, 3, 4, 7)} for line in read_rounds(out)]
     (out / "rounds.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
     (out / "summary.json").write_text(json.dumps(summary | {"model_sha256": "other"}))

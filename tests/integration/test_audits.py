@@ -208,7 +208,8 @@ def test_revokes_the_key_for_later_runs(
         shutil.rmtree(server.out / "audits/0-4-key")  # as if it had died before that
 
     with loopback_server(tables, tmp_path, keys=keys, resume=True) as server:
-        byzantine, other = server.connect([3]), server.connect([4])
+        byzantine = server.connect([3])
+        other = server.connect([4])
         if case == "server dies":  # the run does not wait for them
             wait([byzantine, other], PATIENCE_S)
         with server.devices([0, 1, 2]):
@@ -231,7 +232,8 @@ def test_revokes_the_key_for_later_runs(
 def test_a_key_stays_banned_with_all_its_ids_after_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, address = tmp_path / "keys", free_address()
+    keys = tmp_path / "keys"
+    address = free_address()
     make_keys(keys, 5, groups=["0-2", "3-4"])
     honest, byzantine = sorted(keys.glob("device*"))
     tables = HONEST | DM21 | {"rounds": 10**6, "problem": {"kind": "softmax-regression"}}

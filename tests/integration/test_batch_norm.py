@@ -20,7 +20,9 @@ from comlad_device._downloads import FinalModelRequest
 pytestmark = pytest.mark.torch
 
 FILE = Path(__file__).parents[1] / "torch_nets.py"
-ROUNDS, STEPS, RATE = 3, 2, 0.1
+ROUNDS = 3
+STEPS = 2
+RATE = 0.1
 
 
 @pytest.fixture(autouse=True)
@@ -92,7 +94,8 @@ def test_equals_fedavg_by_hand_and_reports_the_saved_model() -> None:
     assert saved["1.num_batches_tracked"] == ROUNDS * STEPS
     for name, expected in fedavg_by_hand(run).items():
         np.testing.assert_allclose(saved[name], expected, atol=1e-5, err_msg=name)
-    module, test = module_with(saved).eval(), run.data.held_out
+    module = module_with(saved).eval()
+    test = run.data.held_out
     singly = [int(module(torch.tensor(x)[None, None]).argmax()) for x in test["features"]]
     assert summary["accuracy"] == np.mean(singly == test["labels"]) > 0.6
     model = load_model("out")

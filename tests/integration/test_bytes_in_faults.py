@@ -232,7 +232,8 @@ def namespaces() -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("namespaces")
 def test_a_lossy_link_without_bbr_has_retransmissions_and_a_warning(tmp_path: Path) -> None:
-    file, out = write_experiment_file(tmp_path, experiment(rounds=10**6)), tmp_path / "out"
+    file = write_experiment_file(tmp_path, experiment(rounds=10**6))
+    out = tmp_path / "out"
     programs = Path(sys.executable).parent
     link = {"loss": 0.03, "rtt_ms": 4, "congestion": "cubic"}
     with emulate(link, [[0, 1, 2]], lock_congestion=True) as network:

@@ -58,7 +58,8 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
             _, log = server.end()
         unfinished.append(summary_in(server.out)["unfinished"]["bytes"]["down"]["message"])
 
-    summary, lines = summary_in(server.out), read_rounds(server.out)
+    summary = summary_in(server.out)
+    lines = read_rounds(server.out)
     report = printed("report", server.out)
     views = (
         (server.out / "dashboard.html").read_text().partition('id="views">')[2].partition("<")[0]
@@ -102,9 +103,11 @@ def play(server: Server, rounds: int) -> None:
         for _ in range(rounds):
             earlier = valid.SerializeToString()
             asked, *_others = (read(device, "round") for device in devices)
-            valid.reply.round, valid.reply.plan_id = asked.round, asked.plan_id
+            valid.reply.round = asked.round
+            valid.reply.plan_id = asked.plan_id
             empty = TrainRequest()
-            empty.reply.round, empty.reply.plan_id = asked.round, asked.plan_id
+            empty.reply.round = asked.round
+            empty.reply.plan_id = asked.plan_id
             empty.reply.parts.add()
             devices[1].send(valid)
             for device, message in ((1, valid), (2, earlier), (2, earlier), (3, empty)):

@@ -126,7 +126,8 @@ def test_no_sample_crosses_the_network(files: Path, data: str) -> None:
     scaled = local(files).device_data["features"][: len(own)]
     if data == "of the server":  # shows that the record has all that is sent
         problem = {"kind": "softmax-regression", "data": f"{files}/own-0.csv", "standardize": False}
-        experiment, options = experiment | {"problem": problem}, ()
+        experiment = experiment | {"problem": problem}
+        options = ()
 
     with (
         serving(experiment, files) as server,
@@ -213,7 +214,8 @@ def test_without_test_samples_nothing_is_evaluated(
     problem = {"kind": "softmax-regression", "data": "devices", "classes": ["a", "b", "c"]}
     problem["columns"] = [f"x{column}" for column in range(FEATURES)]
     file = write_experiment_file(files, tables(problem=problem))
-    data, out = ("--data", f"{files}/own-{{device}}.csv"), str(files / "out")
+    data = ("--data", f"{files}/own-{{device}}.csv")
+    out = str(files / "out")
 
     comlad(["run", str(file), *data, "--out", out, "--per-process", "4"])
     printed = capsys.readouterr().out

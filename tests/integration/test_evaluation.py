@@ -56,7 +56,10 @@ def test_evaluates_a_large_model_in_a_thread(
 def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     prepared: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    close_round, changed, closed, evaluations = Session.close_round, Condition(), 0, 0
+    close_round = Session.close_round
+    changed = Condition()
+    closed = 0
+    evaluations = 0
 
     def observed(*arguments: Any, **options: Any) -> ClosedRound:
         nonlocal closed
@@ -80,7 +83,8 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
         run_on_loopback(evaluated_by(evaluate, prepared), tmp_path)
 
     monkeypatch.undo()
-    simulation, lines = Simulation(prepared), []
+    simulation = Simulation(prepared)
+    lines = []
     while not simulation.session.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
     expected = simulation.session.summary("inprocess", 0.0, {})

@@ -149,7 +149,9 @@ class TestDamagedRun:
     @pytest.fixture(autouse=True)
     def finished(self, file: Path, program: str) -> None:
         main(["run", str(file), "--out=out", "--engine=inprocess", "--checkpoint-every=2"])
-        self.file, self.program, self.out = file, program, Path("out").absolute()
+        self.file = file
+        self.program = program
+        self.out = Path("out").absolute()
         self.older, self.last = sorted(self.out.glob("checkpoints/*.npz"))
 
     def assert_refused(self, *changes: str, **options: Any) -> None:

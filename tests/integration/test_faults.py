@@ -125,7 +125,8 @@ def test_a_run_that_is_stopped_before_its_first_round_has_a_summary(tmp_path: Pa
 @pytest.mark.long
 @pytest.mark.parametrize("program", ["comlad_device", "comlad_server"])
 def test_a_command_ends_if_one_of_its_processes_is_killed(tmp_path: Path, program: str) -> None:
-    file, rounds = write_experiment_file(tmp_path, ENDLESS), tmp_path / "rounds.jsonl"
+    file = write_experiment_file(tmp_path, ENDLESS)
+    rounds = tmp_path / "rounds.jsonl"
     command = comlad("run", file, "--out", tmp_path, "--per-process", 2)
     with psutil.Popen(command, stderr=subprocess.PIPE, text=True) as run:
         wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")

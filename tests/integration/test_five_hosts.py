@@ -94,7 +94,8 @@ def hosts(network: Emulator, tmp_path: Path) -> Iterator[list[Host]]:
 def test_train_the_right_model_and_explain_every_delay(
     network: Emulator, hosts: list[Host], tmp_path: Path, keys: Path
 ) -> None:
-    server, out = hosts[-1], tmp_path / "out"
+    server = hosts[-1]
+    out = tmp_path / "out"
     names = ["twice", "server.local", "server.test", "inside", network.server_host(4)]
     common = ["--keys", str(keys), "--log-level", "info", "--keepalive", "2", "--max-outage", "10"]
     serve = server_command(
@@ -130,7 +131,8 @@ def test_train_the_right_model_and_explain_every_delay(
 
     assert [process.wait(PATIENCE_S) for process in processes] == [0] * 6
     run_simulated(prepare(read_experiment(FAULTLESS | {"rounds": rounds})), tmp_path / "faultless")
-    model, right = np.load(out / "model.npy"), np.load(tmp_path / "faultless" / "model.npy")
+    model = np.load(out / "model.npy")
+    right = np.load(tmp_path / "faultless" / "model.npy")
     assert np.linalg.norm(model - right) < 1e-9 * np.linalg.norm(right)
     assert {device for record in read_rounds(out) for device in record["suspects"]} == {4}
     assert "device 2 missed" in server.log()

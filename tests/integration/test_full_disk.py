@@ -72,7 +72,8 @@ def test_a_run_that_could_not_write_a_round_can_be_resumed(
     tmp_path: Path, engine: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     small = {"rounds": 40, "problem": {"kind": "quadratic", "dimension": 20}}
-    file, out = write_experiment_file(tmp_path, EXPERIMENT | small), tmp_path / "out"
+    file = write_experiment_file(tmp_path, EXPERIMENT | small)
+    out = tmp_path / "out"
     command = ["run", str(file), "--out", str(out), "--checkpoint-every", "2"]
 
     with file_size_limit(9_000), pytest.raises(SystemExit) as caught:

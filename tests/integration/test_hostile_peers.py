@@ -18,7 +18,8 @@ from stranger import Stranger, join
 
 pytestmark = pytest.mark.integration
 
-HONEST, BYZANTINE = range(7), range(7, 12)
+HONEST = range(7)
+BYZANTINE = range(7, 12)
 TABLES: dict[str, Any] = {
     "name": "hostile",
     "rounds": 10**6,
@@ -109,7 +110,9 @@ def test_every_attack_is_tested() -> None:
 def test_the_run_continues_in_bounded_memory(target: Attacked, kind: str) -> None:
     least_progress, device = ATTACKS[kind]
     target.rounds()
-    before, most, closed = target.memory(), 0, list[dict[str, Any]]()
+    before = target.memory()
+    most = 0
+    closed = list[dict[str, Any]]()
 
     with peer(target, kind, device) as log:
         end = time.monotonic() + PATIENCE_S
@@ -129,7 +132,8 @@ def is_logged(target: Attacked, kind: str) -> bool:
 
 
 def test_a_device_that_was_cut_off_cannot_join_at_once(target: Attacked) -> None:
-    address, device = target.server.address, 9
+    address = target.server.address
+    device = 9
     with Stranger(address, [device]) as flood:
         for _ in range(5000):
             flood.send(b"")

@@ -58,7 +58,9 @@ class Cluster:
     def __init__(self, stack: ExitStack, network: Emulator, directory: Path, keys: Path) -> None:
         self.file = write_experiment_file(directory, EXPERIMENT)
         self.out = directory / "out"
-        self.network, self._stack, self._keys = network, stack, keys
+        self.network = network
+        self._stack = stack
+        self._keys = keys
         self._log = stack.enter_context((directory / "log").open("w"))
 
     def server(self, *options: str) -> subprocess.Popen[str]:

@@ -176,7 +176,8 @@ class TestCertificatesThatAreRefused:
     ) -> None:
         own = issue_keys(keys, tmp_path / "own", names, HOUR_AGO)
         with Stranger(waiting.address, keys=own) as device:
-            code, details = device.call.code(), device.call.details()
+            code = device.call.code()
+            details = device.call.details()
 
         assert code == grpc.StatusCode.UNAUTHENTICATED
         assert found in details

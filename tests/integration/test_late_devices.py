@@ -81,7 +81,9 @@ def test_holds_a_finished_run_and_writes_only_json(tmp_path: Path) -> None:
     """As a pod that is restarted after the end."""
     with loopback_server(SMALL, tmp_path) as first, first.devices(range(4)):
         first.finish()
-    file, address, log = write_experiment_file(tmp_path, SMALL), free_address(), tmp_path / "log"
+    file = write_experiment_file(tmp_path, SMALL)
+    address = free_address()
+    log = tmp_path / "log"
     command = [sys.executable, "-m", "comlad_server", f"--experiment={file}", f"--out={first.out}"]
     command += [f"--listen={address}", "--resume", "--hold", "--stay=0", "--log-format=json"]
 

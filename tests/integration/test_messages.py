@@ -12,7 +12,8 @@ from stranger import Stranger, join, request
 
 pytestmark = pytest.mark.integration
 
-Q, BYZANTINE = 20, 2
+Q = 20
+BYZANTINE = 2
 EXPERIMENT: dict[str, Any] = {
     "name": "messages",
     "rounds": 3,

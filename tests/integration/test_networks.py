@@ -115,13 +115,15 @@ class TestBytesByLayer:
         assert counted["tcp"] == pytest.approx(without_headers, rel=0.01)
 
     def test_travel_in_packets_of_full_size(self, run: Run, direction: str) -> None:
-        overhead, link = run.summary["overhead"][direction], run.summary["bytes"][direction]["link"]
+        overhead = run.summary["overhead"][direction]
+        link = run.summary["bytes"][direction]["link"]
 
         assert link / 1514 <= overhead["packets"] <= 2.5 * link / 1514
         assert overhead["packet_headers"] == pytest.approx(HEADERS * overhead["packets"], rel=0.05)
 
     def test_have_a_known_overhead(self, run: Run, direction: str) -> None:
-        overhead, total = run.summary["overhead"][direction], run.summary["bytes"][direction]
+        overhead = run.summary["overhead"][direction]
+        total = run.summary["bytes"][direction]
 
         assert overhead["messages"] == 8 * 3 * 2  # 80 kB are sent in two chunks
         assert overhead["grpc_prefix"] == 5 * overhead["messages"]

@@ -20,7 +20,8 @@ from comlad_lab.view.watch import WatchError
 
 pytestmark = pytest.mark.integration
 
-TRAINING, WATCH = "comlad.v1.TrainingService", "comlad.v1.WatchService"
+TRAINING = "comlad.v1.TrainingService"
+WATCH = "comlad.v1.WatchService"
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,8 @@ def reflected(channel: grpc.Channel) -> tuple[set[str], list[bytes]]:
 
 @pytest.mark.long
 def test_health_checks_answer_until_the_run_is_over(observed: Observed) -> None:
-    up, down = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+    up = health_pb2.HealthCheckResponse.SERVING
+    down = health_pb2.HealthCheckResponse.NOT_SERVING
 
     assert observed.health == [up, up, up, up, down]
 
@@ -101,7 +103,8 @@ def test_reflection_describes_the_services(observed: Observed) -> None:
 
 
 def test_watch_follows_a_run_to_its_end(observed: Observed) -> None:
-    first, last = observed.states[0], observed.states[-1]
+    first = observed.states[0]
+    last = observed.states[-1]
 
     assert observed.watch_status == 0
     assert (first["state"], first["closed_rounds"], first["loss"]) == ("waiting", 0, None)
@@ -119,7 +122,8 @@ def test_watch_fails_without_a_server(observed: Observed, monkeypatch: pytest.Mo
 
 
 def test_json_logs_have_the_events_of_a_run(observed: Observed) -> None:
-    log, device_log = observed.log, observed.device_log
+    log = observed.log
+    device_log = observed.device_log
 
     assert all({"time", "level", "logger", "message", "event"} <= set(line) for line in log)
     events = Counter(line["event"] for line in log)

@@ -61,7 +61,8 @@ def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_pat
     if kind == "adamw":
         pytest.importorskip("torch")
         tables["local"]["optimizer"] = {"kind": kind, "learning_rate": 1e-3, "warmup": 200}
-    address, options = free_address(), ("--resume", "--checkpoint-every", 10)
+    address = free_address()
+    options = ("--resume", "--checkpoint-every", 10)
 
     with devices(address, 0):  # each process is killed at the end of its block
         with serving(tables, tmp_path, *options, listen=address) as server:
@@ -83,7 +84,8 @@ def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> No
     tables = exchanging(
         "preset=robust-low-bandwidth", "devices.byzantine=1", "attack.kind=lone", rounds=8
     )
-    file, out = write_experiment_file(tmp_path, tables), tmp_path / "out"
+    file = write_experiment_file(tmp_path, tables)
+    out = tmp_path / "out"
     run_summary(file, out, "--per-process", 4, "--set", "rounds=4")
 
     done = run_comlad("run", file, "--out", out, "--per-process", 4, "--resume")
@@ -115,7 +117,8 @@ def test_the_states_of_a_run_with_another_step_count_as_lost(tmp_path: Path) -> 
     file = write_experiment_file(
         tmp_path, exchanging("preset.bits=32", "preset.bits_per_parameter=4")
     )
-    out, other = tmp_path / "a", tmp_path / "b"
+    out = tmp_path / "a"
+    other = tmp_path / "b"
     run_summary(file, out, "--per-process", 5)
     run_summary(file, other, "--per-process", 5, "--set", "step.learning_rate=0.123")
     shutil.copytree(other / "checkpoints/devices", out / "checkpoints/devices", dirs_exist_ok=True)

@@ -168,7 +168,8 @@ def test_is_not_resumed_with_more_rounds(tmp_path: Path) -> None:
 
 
 def test_counts_sent_rounds_over_restarts_without_a_checkpoint(tmp_path: Path) -> None:
-    experiment, counts = prepare(read_experiment(private_tables())).experiment, []
+    experiment = prepare(read_experiment(private_tables())).experiment
+    counts = []
     assert experiment.privacy is not None
 
     for resumes in (False, True, True, False):
@@ -208,7 +209,8 @@ def test_kubernetes_only_simulates(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_both_engines_simulate(tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, private_tables("privacy={epsilon=2}"))
-    data, engines = write_records(tmp_path), ("processes", "inprocess")
+    data = write_records(tmp_path)
+    engines = ("processes", "inprocess")
 
     for engine in engines:
         done = run_comlad(

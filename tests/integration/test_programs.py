@@ -80,7 +80,8 @@ def test_refuses_an_invalid_experiment_before_anything_starts(
 
 
 def test_refuses_invalid_checkpoints_and_participation(tmp_path: Path, refusal: Refusal) -> None:
-    file, nothing = write_experiment_file(tmp_path, SMALL), tmp_path / "nothing"
+    file = write_experiment_file(tmp_path, SMALL)
+    nothing = tmp_path / "nothing"
     run = (deploy, "run", file, "--engine", "inprocess", "--out", tmp_path / "out")
     serve = (server, "--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
 
@@ -320,7 +321,8 @@ def test_ends_a_run_whose_attack_program_fails(tmp_path: Path) -> None:
 def test_both_engines_import_the_installed_attack(tmp_path: Path) -> None:
     environment = install_attack(tmp_path / "site", "self.by")
     install_attack(tmp_path / "here", "1000 * self.by")
-    file, digests = write_experiment_file(tmp_path, SHIFTED), set()
+    file = write_experiment_file(tmp_path, SHIFTED)
+    digests = set()
 
     for engine in ("processes", "inprocess"):
         options = ("--engine", engine, "--per-process", 3, "--out", tmp_path / engine, "--json")
@@ -394,7 +396,8 @@ def test_a_device_process_fits_its_container() -> None:
 
 
 def test_installs_in_less_than_160_mb() -> None:
-    wanted, sizes = ["comlad"], {}
+    wanted = ["comlad"]
+    sizes = {}
     while wanted:
         name = wanted.pop()
         if name not in sizes:

@@ -42,7 +42,8 @@ LARGE = SMALL | {"rounds": 40, "problem": {"kind": "quadratic", "dimension": 200
 @contextmanager
 def proxy(command: list[str], configuration: str, directory: Path, server: str) -> Iterator[str]:
     """Run a program whose last argument is its configuration, on a free port; yield its address."""
-    address, file = free_address(), directory / "proxy.conf"
+    address = free_address()
+    file = directory / "proxy.conf"
     own = {"0.0.0.0": "127.0.0.1", "443": address.split(":")[1], "127.0.0.1:5757": server}
     file.write_text(re.sub("|".join(own), lambda match: own[match[0]], configuration))
 
@@ -110,7 +111,8 @@ def test_nginx_passes_on_the_state_of_a_restarted_device(tmp_path: Path) -> None
 
 def test_pings_of_either_end_keep_a_connection_through_haproxy(tmp_path: Path, keys: Path) -> None:
     """Device 0 has no pings. The others have joined before it, and outlast two of its streams."""
-    text, often = BLOCKS["haproxy"].replace("10s", "4s"), ("--keepalive", 1)
+    text = BLOCKS["haproxy"].replace("10s", "4s")
+    often = ("--keepalive", 1)
     (other := tmp_path / "other").mkdir()
 
     with (

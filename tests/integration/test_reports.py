@@ -91,7 +91,8 @@ def test_reports_are_in_all_results_as_claims(
     rounds = [each["round"] for each in metrics if each["device"] == 1]
     assert rounds == [*range(0, 400, EVERY)]
     assert claimed["1"]["round"] == 400
-    first, last = metrics[1]["metrics"], claimed["1"]["metrics"]
+    first = metrics[1]["metrics"]
+    last = claimed["1"]["metrics"]
     assert first["loss"] == pytest.approx(np.log(2))  # of x_0 = 0
     assert last["loss"] < 0.5 * first["loss"]
     assert last["accuracy"] >= 0.9
@@ -105,7 +106,8 @@ def test_the_honest_devices_of_a_local_run_report(
 ) -> None:
     byzantine = {"count": 3, "byzantine": [1], "deadline_s": PATIENCE_S}
     experiment = tables(rounds=30, devices=byzantine, attack={"kind": "sign-flip"})
-    file, own = write_experiment_file(files, experiment), own_data(files)
+    file = write_experiment_file(files, experiment)
+    own = own_data(files)
 
     summary = run_summary(file, files / "out", *own, "--report", "--per-process", 2)
     here = ["run", str(file), *own, "--engine", "inprocess", "--out", str(files / "again")]
@@ -174,14 +176,16 @@ def test_a_device_with_an_impossible_report_is_cut_off(
 
 
 def test_the_largest_report_of_a_process_with_many_devices_arrives(tmp_path: Path) -> None:
-    ids, metrics = [*range(30)], {f"{i:064}": 0.5 for i in range(32)}
+    ids = [*range(30)]
+    metrics = {f"{i:064}": 0.5 for i in range(32)}
     prepared = prepare(read_experiment(tables(devices={"count": len(ids)})))
 
     with (
         loopback_server(prepared, tmp_path) as server,
         Stranger(server.address, ids) as stranger,
     ):
-        plan, values = stranger.read_round(), bytes(prepared.method.max_payload_bytes)
+        plan = stranger.read_round()
+        values = bytes(prepared.method.max_payload_bytes)
         stranger.send(encode_report(0, [metrics] * len(ids)))
         parts = [{"slot": slot, "values": values} for slot in ids]
         stranger.send(request(reply={"plan_id": plan.plan_id, "parts": parts}))

@@ -75,7 +75,8 @@ def run_with_restarts(
         rounds: How many more, at least, before each signal and after the last one.
     """
     tables = tables | {"rounds": 10**6}
-    file, address = write_experiment_file(directory, tables), free_address()
+    file = write_experiment_file(directory, tables)
+    address = free_address()
     experiment = read_experiment(tables)
     honest, byzantine = process_groups(experiment.devices, experiment.seed, 9)
     options = ("--resume", "--checkpoint-every", 15)
@@ -219,7 +220,8 @@ def test_a_neural_network_survives_a_killed_server(tmp_path: Path) -> None:
 def test_an_interrupted_command_can_be_resumed(
     engine: Engine, number: signal.Signals, reason: str, tmp_path: Path
 ) -> None:
-    file, out = write_experiment_file(tmp_path, BASE | {"rounds": 10**6}), tmp_path / "out"
+    file = write_experiment_file(tmp_path, BASE | {"rounds": 10**6})
+    out = tmp_path / "out"
     command = comlad("run", file, "--out", out, "--engine", engine, "--per-process", 9)
     process = psutil.Popen(command, stderr=subprocess.PIPE, text=True)
     rounds = out / "rounds.jsonl"

@@ -117,7 +117,8 @@ def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None
     """Step 12 lies between the search and the restoration of the model."""
     (file := tmp_path / "killed.py").write_text(KILLED_STEP)
     tables = marked(4, 11, devices=DEVICES, step={"kind": f"{file}:Killed", "at": step}, **DM21)
-    tables["audit"]["keep_replies"], address = True, free_address()
+    tables["audit"]["keep_replies"] = True
+    address = free_address()
     attack = "--attack", f"{tables['attack']['kind']}", "--set", "schedule.rounds=[4, 11]"
     options = "--checkpoint-every", every
 

@@ -127,7 +127,8 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def experiment(rounds: int, **keys: Any) -> Prepared:
-        devices, rule = DEVICES | {"tolerate": 1} | keys, {"kind": "trimmed-mean"}
+        devices = DEVICES | {"tolerate": 1} | keys
+        rule = {"kind": "trimmed-mean"}
         return prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices, aggregator=rule)
 
     claim(monkeypatch, 3, 10**9)

@@ -143,7 +143,8 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 
     statuses = [run(attacked, engine).returncode for engine in ("inprocess", "processes")]
 
-    local, networked = summary_in(Path("inprocess")), summary_in(Path("processes"))
+    local = summary_in(Path("inprocess"))
+    networked = summary_in(Path("processes"))
     assert statuses == [0, 0]
     assert local["model_sha256"] == networked["model_sha256"]
     for way in ("up", "down"):
@@ -154,7 +155,9 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) -> None:
     preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 4, "bits": 4}
-    tables, sizes, errors = experiment(preset=preset, rounds=1), [], []
+    tables = experiment(preset=preset, rounds=1)
+    sizes = []
+    errors = []
 
     for weights in (np.zeros(8), np.arange(8.0)):  # the script's own, and the solution
         comlad.save_initial(new_model() | {"w": weights}, "initial.safetensors")
@@ -279,7 +282,8 @@ def test_a_study_counts_the_bytes_per_round_without_a_final_report() -> None:
 
 @pytest.mark.long
 def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> None:
-    tables, address = experiment(rounds=6, devices={"quorum": 3}), free_address()
+    tables = experiment(rounds=6, devices={"quorum": 3})
+    address = free_address()
     with ExitStack() as stack:
         with serving(tables, tmp_path, "--checkpoint-every=1", listen=address) as server:
             others = [stack.enter_context(site(address, device)) for device in (0, 1)]

@@ -107,7 +107,9 @@ def test_a_second_ctrl_c_ends_a_run_and_its_processes(tmp_path: Path, engine: st
 
 @pytest.mark.parametrize("program", ["server", "inprocess", "processes"])
 def test_goes_on_after_sighup_under_nohup(tmp_path: Path, program: str) -> None:
-    file, out, address = write_experiment_file(tmp_path, ENDLESS), tmp_path / "out", free_address()
+    file = write_experiment_file(tmp_path, ENDLESS)
+    out = tmp_path / "out"
+    address = free_address()
     command = comlad("run", file, "--engine", program, "--out", out)
 
     def rounds() -> int:

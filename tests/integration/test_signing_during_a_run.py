@@ -47,7 +47,8 @@ def wait_for_round(server: Server, *, complete: bool) -> None:
 
 def test_a_device_joins_with_a_request_signed_during_the_run(tmp_path: Path) -> None:
     comlad_keys(tmp_path / "ca", "--init")
-    own, group = enroll(tmp_path / "server", "server"), enroll(tmp_path / "group", "0-2")
+    own = enroll(tmp_path / "server", "server")
+    group = enroll(tmp_path / "group", "0-2")
 
     with (
         serving(EXPERIMENT, tmp_path, keys=own) as server,

@@ -100,10 +100,8 @@ def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", sorted(set(ATTACKS.builtin) - {"crash", "dishonest-majority"}))
 def test_attacks_send_float32(kind: str) -> None:
     experiment = prepared(attack={"kind": kind}, sampling={})
-    group, plan = (
-        experiment.device_group(),
-        plan_round(experiment.method, initial_state(experiment)),
-    )
+    group = experiment.device_group()
+    plan = plan_round(experiment.method, initial_state(experiment))
 
     payloads, _ = device_messages(group, plan.assignment_for(range(6)), {})
 

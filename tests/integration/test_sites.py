@@ -65,7 +65,8 @@ def reporting(data: str, **changes: Any) -> Prepared:
 def test_both_engines_and_a_replay_stop_early_alike(
     data: str, tmp_path: Path, evaluation: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    prepared, out = reporting(data, evaluation=evaluation), tmp_path / "networked"
+    prepared = reporting(data, evaluation=evaluation)
+    out = tmp_path / "networked"
     file = write_experiment_file(tmp_path, tables(data, evaluation=evaluation))
 
     networked = run_on_loopback(prepared, out, per_process=2)
@@ -207,7 +208,8 @@ def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
 def test_a_download_of_the_final_model_continues_on_a_new_connection(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    offsets, fetch = list[int](), _rpc.fetch_dataset
+    offsets = list[int]()
+    fetch = _rpc.fetch_dataset
 
     async def breaking(*arguments: Any) -> AsyncIterator[bytes]:
         offsets.append(arguments[3])

@@ -34,7 +34,9 @@ def test_one_broadcast_waits_for_a_device_that_stops_reading(tmp_path: Path) -> 
     }
     with attacked(tables, tmp_path, "0-2") as target:
         wait_until(lambda: target.server.rounds_closed() > 10, "some rounds")
-        before, most, closed = target.memory(), 0, list[dict[str, Any]]()
+        before = target.memory()
+        most = 0
+        closed = list[dict[str, Any]]()
         with peer(target, "never-reads", 3):
             wait_until(
                 lambda: bool(target.server.logged("late", devices=[3])), "a deadline without it"

@@ -147,7 +147,9 @@ def test_replays_a_run_with_a_restarted_device_and_server(tmp_path: Path, delays
 def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prepared, paused, stopped = experiment(*ENDLESS, *DM21, "devices.quorum=9"), Event(), Event()
+    prepared = experiment(*ENDLESS, *DM21, "devices.quorum=9")
+    paused = Event()
+    stopped = Event()
 
     async def fetch(*arguments: Any) -> Any:
         while arguments[-1] == 1 and not stopped.is_set():  # the second slot
@@ -297,7 +299,8 @@ def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
 ) -> None:
     devices = "devices={count=3, max_staleness=50}"
     tables = private_tables(devices, "rounds=40")
-    data, files = write_records(tmp_path, 3), [tmp_path / f"{i}.jsonl" for i in range(3)]
+    data = write_records(tmp_path, 3)
+    files = [tmp_path / f"{i}.jsonl" for i in range(3)]
 
     def booked() -> int:
         return int(json.loads(files[0].read_text())["rounds"])

@@ -245,7 +245,8 @@ class TestStartFrom:
 
     @pytest.mark.usefixtures("no_figures")
     def test_is_run_again_by_a_study_if_the_model_has_changed(self) -> None:
-        study, losses = {"seeds": [4], "experiment": tables(start_from="{seed}.npy")}, set()
+        study = {"seeds": [4], "experiment": tables(start_from="{seed}.npy")}
+        losses = set()
 
         for value in (0.0, 1.0):
             np.save("4.npy", np.full(6, value))
@@ -275,7 +276,8 @@ class TestStudy:
 
     @pytest.mark.usefixtures("no_figures")
     def test_runs_again_after_an_edit_of_the_data(self) -> None:
-        experiment, losses = tables(problem={**DIGITS, "data": "a.npz"}), set()
+        experiment = tables(problem={**DIGITS, "data": "a.npz"})
+        losses = set()
 
         for classes in (2, 3):
             np.savez("a.npz", features=np.eye(20), labels=np.arange(20) % classes)
@@ -371,7 +373,8 @@ def test_notebook_shows_progress_figures_and_tables() -> None:
     notebook.cells[6].source = notebook.cells[6].source.replace('"seeds": 5', '"seeds": 1')
     both = f"a, b = (comlad.run({MOMENTUM}, engine=e) for e in ('processes', 'inprocess'))\n"
     notebook.cells.append(nbformat.v4.new_code_cell(both + "assert (a.model == b.model).all()"))
-    client, messages = NotebookClient(notebook), []
+    client = NotebookClient(notebook)
+    messages = []
     process = client.process_message
 
     def record(message: Any, *others: Any) -> Any:

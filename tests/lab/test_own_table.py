@@ -141,7 +141,8 @@ def test_says_that_the_loss_was_unsteady(
 
 
 def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path) -> None:
-    rows, labels = np.array([[0], [1]] * 4), np.array([0, 1] * 4)
+    rows = np.array([[0], [1]] * 4)
+    labels = np.array([0, 1] * 4)
     np.savez(
         tmp_path / "my.npz",
         features=rows,
@@ -188,7 +189,8 @@ def test_refuses_values_that_would_be_misread(tmp_path: Path, lines: str, messag
 
 
 def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
-    table, start = patients(), str(tmp_path / "out")
+    table = patients()
+    start = str(tmp_path / "out")
     table.to_csv(tmp_path / "my.csv", index=False)
     run_on(tmp_path, {"data": "my.csv"}, rounds=1)
     others = {
@@ -207,7 +209,8 @@ def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
 def test_a_study_warns_once_until_the_table_is_mended(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    file, out = tmp_path / "study.toml", str(tmp_path / "out")
+    file = tmp_path / "study.toml"
+    out = str(tmp_path / "out")
     experiment = experiment_on({"data": "my.csv"}, rounds=2, devices={"count": 20, "tolerate": 4})
     sparse = {"kind": "random-sparsification", "keep": 1}
     cases = {
@@ -242,7 +245,8 @@ class TestRegression:
     def test_has_the_errors_of_least_squares(self, tmp_path: Path, capsys: Capture) -> None:
         data = RidgeRegression(data=str(tmp_path / "my.csv"), standardize=False).load(2, 0)
         fitted = LinearRegression().fit(data.train["features"], data.train["labels"])
-        features, labels = data.held_out["features"], data.held_out["labels"]
+        features = data.held_out["features"]
+        labels = data.held_out["labels"]
 
         metrics = run_on(tmp_path, {"kind": "ridge-regression", "data": "my.csv"})["metrics"]
 
@@ -272,10 +276,8 @@ class TestRegression:
         """Divergence shows in the loss or, between evaluations, in any compressor's updates."""
         problem = {"kind": "ridge-regression", "data": "my.csv"}
         keys = {"top-k": {"keep": 2}, "random-sparsification": {"keep": 2}, "qsgd": {"levels": 4}}
-        keys["round-robin"], biased = (
-            {"keep": 2},
-            ("top-k", "scaled-sign", "round-robin", "chunk-quantization"),
-        )
+        keys["round-robin"] = {"keep": 2}
+        biased = ("top-k", "scaled-sign", "round-robin", "chunk-quantization")
         parts = {
             "compressor": {"kind": kind, **keys.get(kind, {})},
             "estimator": {"kind": "ef21" if kind in biased else "plain"},

@@ -74,7 +74,8 @@ def test_has_the_metrics_of_the_run(problem: dict[str, Any], on_devices: bool) -
     comlad(["predict", "out", "held-out.csv", "--json", "--out", "predicted.json"])
 
     result = json.loads(Path("predicted.json").read_text())
-    labels, predicted = pd.read_csv("held-out.csv").label, np.array(result["labels"])
+    labels = pd.read_csv("held-out.csv").label
+    predicted = np.array(result["labels"])
     del summary["metrics"]["held_out_loss"]
     assert summary["metrics"].items() <= result["metrics"].items()
     if "accuracy" in summary:
@@ -149,10 +150,12 @@ def test_refuses(arguments: str, message: str, capsys: Capture) -> None:
 @pytest.mark.parametrize("problem", LINEAR)
 def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
     trained(problem)
-    model, m = load_model("out"), json.loads(Path("out/model.json").read_text())
+    model = load_model("out")
+    m = json.loads(Path("out/model.json").read_text())
     table = pd.read_csv("held-out.csv")[m["columns"]]
 
-    expected, estimator = model.predict(table), model.to_sklearn()
+    expected = model.predict(table)
+    estimator = model.to_sklearn()
     outputs = (table.to_numpy() - m["means"]) * m["factors"] @ m["weights"] + m["bias"]
 
     assert b"comlad" not in pickle.dumps(estimator)
@@ -161,7 +164,8 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
         assert mean + deviation * outputs[:, 0] == pytest.approx(expected.labels)
         assert estimator.predict(table) == pytest.approx(expected.labels)
     else:
-        odds, order = np.exp(outputs), np.argsort(m["classes"])
+        odds = np.exp(outputs)
+        order = np.argsort(m["classes"])
         assert odds / odds.sum(axis=1)[:, None] == pytest.approx(expected.probabilities)
         assert estimator.predict_proba(table) == pytest.approx(expected.probabilities[:, order])
 
@@ -187,7 +191,8 @@ def test_labels_compare_with_those_of_pandas(tmp_path: Path, names: tuple[str, s
     table = patients(100)
     table.assign(label=np.where(table.smoker, *names)).to_csv("my.csv", index=False)
     run_on(tmp_path, {"data": "my.csv"}, rounds=3)
-    model, table = load_model("out"), pd.read_csv("my.csv")
+    model = load_model("out")
+    table = pd.read_csv("my.csv")
 
     prediction = model.predict(table.rename(columns={"age": " age"}))
 

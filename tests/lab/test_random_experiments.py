@@ -102,7 +102,8 @@ def first_that_runs(
 ) -> tuple[Table, Summary, list[int]] | None:
     """The first attempt that is not refused, its summary and its evaluated rounds, if it ends."""
     for attempt in attempts(number, has_torch):
-        case, evaluated = attempt | changes, list[int]()
+        case = attempt | changes
+        evaluated = list[int]()
         try:
             if "start_from" in case:
                 start = {"rounds": 2, "seed": case["seed"], "problem": case["problem"]}

@@ -216,7 +216,8 @@ def test_recomputes_rounds_with_the_tolerance_of_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: Any, is_exact: bool
 ) -> None:
     run(tmp_path, "audit.keep_replies=true", *keys)
-    tolerant, compare = [], Verifier._compare
+    tolerant = []
+    compare = Verifier._compare
 
     def record(*arguments: Any) -> Verdict:
         tolerant.append(arguments)

@@ -32,8 +32,11 @@ def test_waits_while_the_state_makes_progress(
     chunk_bytes: int,
     waited_s: float,
 ) -> None:
-    auditor, connections, request = MagicMock(), MagicMock(), StateRequest(0, bytes(32))
-    auditor.method.width, auditor.audit.wanted.return_value = 10**6, [request]
+    auditor = MagicMock()
+    connections = MagicMock()
+    request = StateRequest(0, bytes(32))
+    auditor.method.width = 10**6
+    auditor.audit.wanted.return_value = [request]
     auditor.method.state = SimpleNamespace(vectors=1, has_optimizer=False)
     stream = connections.stream_of.return_value = MagicMock(devices=(0,), due_chunks=0)
     changed = asyncio.Event()
@@ -42,7 +45,8 @@ def test_waits_while_the_state_makes_progress(
         with suppress(TimeoutError):
             await asyncio.wait_for(changed.wait(), timeout_s)
 
-    connections.ready, connections.wait_for_change = {stream}, wait_for_change
+    connections.ready = {stream}
+    connections.wait_for_change = wait_for_change
     connections.dispatcher.elapsed = round_s
     connections.roster.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())

@@ -151,7 +151,8 @@ class TestDamagedCheckpoint:
     def test_is_rejected_whichever_byte_has_changed(self, tmp_path: Path) -> None:
         """An .npz alone has no checksum for some bytes of its headers."""
         (path,) = save(tmp_path, 2)
-        data, bad = path.read_bytes(), tmp_path / "bad.npz"
+        data = path.read_bytes()
+        bad = tmp_path / "bad.npz"
 
         for place in {*range(0, len(data), 5), *range(len(data) - 40, len(data))}:
             bad.write_bytes(flipped(data, place))
@@ -195,10 +196,8 @@ class TestUnsuitableCheckpoint:
         assert "data" in message
 
     def test_of_another_text_of_a_python_file_is_rejected(self, tmp_path: Path) -> None:
-        code, text = (
-            tmp_path / "my_rule.py",
-            "from comlad.aggregation import Mean\nclass Rule(Mean): pass\n",
-        )
+        code = tmp_path / "my_rule.py"
+        text = "from comlad.aggregation import Mean\nclass Rule(Mean): pass\n"
         aggregator = {"kind": f"{code}:Rule"}
         code.write_text(text)
         save(tmp_path, 1, prepared=small(aggregator=aggregator))

@@ -42,7 +42,8 @@ class Server:
     """A dispatcher with five connected devices, on a clock that the test advances."""
 
     def __init__(self, **devices: Any) -> None:
-        self.now, self._session = 0.0, Session(PREPARED)
+        self.now = 0.0
+        self._session = Session(PREPARED)
         self.streams = {device: RecordingStream(device) for device in range(5)}
         self._session.roster.devices = Devices(5, **devices)
         self.dispatcher = Dispatcher(

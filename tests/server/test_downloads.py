@@ -12,7 +12,8 @@ from comlad_server._downloads import Downloads
 from comlad_server._events import Event, EventLog
 from comlad_server._stream import Stream
 
-CHUNK, MIN_RATE = 10**4, 1000
+CHUNK = 10**4
+MIN_RATE = 1000
 
 
 def stream_of(device: int) -> Stream:
@@ -52,7 +53,8 @@ def test_ends_a_trickle() -> None:
 
 
 def test_repeated_bytes_are_not_progress() -> None:
-    downloads, stream = Downloads(MIN_RATE, lambda _: None), stream_of(0)
+    downloads = Downloads(MIN_RATE, lambda _: None)
+    stream = stream_of(0)
 
     async def repeat() -> None:
         async with downloads.while_progressing(stream):
@@ -78,7 +80,8 @@ def test_a_device_that_loads_slowly_succeeds_on_a_later_attempt() -> None:
 
 def test_closing_a_stream_ends_its_download_without_a_warning() -> None:
     events: list[Event] = []
-    downloads, stream = Downloads(MIN_RATE, events.append), stream_of(0)
+    downloads = Downloads(MIN_RATE, events.append)
+    stream = stream_of(0)
 
     async def close() -> None:
         asyncio.get_running_loop().call_later(1, downloads.close, stream)

@@ -162,7 +162,8 @@ def test_writes_one_line_a_second_for_rejected_connections(lines: pytest.LogCapt
 
 
 def test_writes_a_line_a_day_for_certificates_that_expire(lines: pytest.LogCaptureFixture) -> None:
-    day, now = 86400.0, 1.8e9
+    day = 86400.0
+    now = 1.8e9
     log = EventLog(2, date=lambda: now)
     expires = {
         "authority": now + 16 * day,

@@ -31,7 +31,9 @@ class TestJoinRateLimit:
 
 class TestExponentialBackoff:
     def test_doubles_each_suspension_up_to_the_longest(self) -> None:
-        backoff, now, lengths = ExponentialBackoff(1.0, 10.0), 0.0, []
+        backoff = ExponentialBackoff(1.0, 10.0)
+        now = 0.0
+        lengths = []
 
         for _ in range(6):
             backoff.suspend(["a"], now)
@@ -87,7 +89,9 @@ class TestStragglerPolicy:
         assert policy.awaited(CONNECTED, 1.0) == CONNECTED
 
     def test_spends_little_of_a_run_on_a_silent_device(self) -> None:
-        policy, now, waited = straggler_policy(byzantine=2), 0.0, 0.0
+        policy = straggler_policy(byzantine=2)
+        now = 0.0
+        waited = 0.0
         while now < 300.0:
             if 3 in policy.awaited(CONNECTED, now):
                 now += 1.0

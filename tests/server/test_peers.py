@@ -87,7 +87,8 @@ def test_refuses_revoked_keys_from_the_start(own: Path) -> None:
 
 
 def test_a_key_has_four_calls_for_each_of_its_devices(own: Path) -> None:
-    peers, context = Peers(own), call_of(own / "device-0", PeerIdentity.of_devices([0, 1]))
+    peers = Peers(own)
+    context = call_of(own / "device-0", PeerIdentity.of_devices([0, 1]))
 
     async def run() -> None:
         with ExitStack() as calls:
@@ -181,7 +182,8 @@ WRONG: dict[Callable[[Path], bytes], str] = {
 def test_keeps_its_list_if_the_new_one_is_wrong(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, make: Callable[[Path], bytes]
 ) -> None:
-    keys, server = tmp_path / "keys", tmp_path / "server"
+    keys = tmp_path / "keys"
+    server = tmp_path / "server"
     make_keys(keys, 2)
     wrong = make(keys)
     shutil.copytree(keys / "server", server)

@@ -18,7 +18,8 @@ async def run_rounds(
 ) -> list[set[int]]:
     """Run some rounds with checkpoints, as the server does; returns what devices are told."""
     announced: list[set[int]] = []
-    session, totals = Session(PREPARED), ServerTotals(5)
+    session = Session(PREPARED)
+    totals = ServerTotals(5)
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
         connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)

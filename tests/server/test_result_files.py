@@ -18,7 +18,8 @@ EXPERIMENT = PREPARED.experiment
 
 def interrupted_run(out: Path, *saved: int, rounds: int) -> None:
     """Write the files of a run that was killed, with checkpoints after `saved` rounds."""
-    session, checkpoints = Session(PREPARED), Checkpoints(out, PREPARED, 1)
+    session = Session(PREPARED)
+    checkpoints = Checkpoints(out, PREPARED, 1)
     with Results(out, EXPERIMENT) as results:
         for _ in range(rounds):
             results.add_round(session.record(session.close_round(session.open_round())))

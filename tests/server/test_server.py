@@ -17,7 +17,8 @@ def test_checks_certificates_and_page_before_reading_a_checkpoint(
     option: str, tmp_path: Path
 ) -> None:
     wrong: dict[str, Any] = {option: {"keys": tmp_path, "dashboard": "no port"}[option]}
-    out, checkpoint = tmp_path / "out", tmp_path / "missing.npz"
+    out = tmp_path / "out"
+    checkpoint = tmp_path / "missing.npz"
     options = ServerOptions("127.0.0.1:0", out, resume=True, resume_from=checkpoint, **wrong)
 
     async def run() -> None:

@@ -49,7 +49,8 @@ async def run_other_tasks() -> None:
 def test_sends_the_status_at_once_and_after_the_run() -> None:
     async def run() -> None:
         tracker = StatusTracker(experiment_of(2))
-        service, watcher = WatchService(tracker, Peers()), Watcher()
+        service = WatchService(tracker, Peers())
+        watcher = Watcher()
         call = watcher.call(service)
         await run_other_tasks()
         tracker.observe(round_event(0, 2))
@@ -70,7 +71,8 @@ def test_sends_changes_at_an_interval(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def run() -> None:
         tracker = StatusTracker(experiment_of(2))
-        service, watcher = WatchService(tracker, Peers()), Watcher()
+        service = WatchService(tracker, Peers())
+        watcher = Watcher()
         watcher.call(service)
         await run_other_tasks()
         for number in range(100):
@@ -89,7 +91,9 @@ def test_does_not_wait_for_a_watcher_that_does_not_read(monkeypatch: pytest.Monk
 
     async def run() -> None:
         tracker = StatusTracker(experiment_of(2))
-        service, stuck, other = WatchService(tracker, Peers()), Watcher(reads=False), Watcher()
+        service = WatchService(tracker, Peers())
+        stuck = Watcher(reads=False)
+        other = Watcher()
         calls = [stuck.call(service), other.call(service)]
         await run_other_tasks()
         for number in range(100):
@@ -126,7 +130,8 @@ def test_rejects_a_seventeenth_watcher() -> None:
 
 
 def test_a_watcher_does_not_wait_behind_the_calls_of_devices() -> None:
-    accepted, watched = 0, asyncio.Event()
+    accepted = 0
+    watched = asyncio.Event()
 
     async def train(*_: object) -> None:
         nonlocal accepted

@@ -33,7 +33,8 @@ class Peer:
             self._turns.release()
         while len(self.taken) < count:
             await asyncio.sleep(0)
-        taken, self.taken = self.taken[:count], self.taken[count:]
+        taken = self.taken[:count]
+        self.taken = self.taken[count:]
         await asyncio.sleep(0)  # lets the stream begin its next message
         return taken
 
@@ -74,7 +75,8 @@ def send(stream: Stream, round: Broadcast) -> None:
 
 
 def test_drops_a_half_sent_round_for_a_newer_one() -> None:
-    first, second = ByteCount(1), ByteCount(1)
+    first = ByteCount(1)
+    second = ByteCount(1)
 
     async def scene(stream: Stream, peer: Peer) -> None:
         stream.send_round(broadcast(1), lambda: first)

@@ -52,7 +52,8 @@ def counter_of(*streams: Stream) -> LinkCounter:
 class TestLinkCounter:
     def test_charges_an_interface_to_its_only_stream(self, counters: Counters) -> None:
         counters.carry("veth3", 1000, 1000)
-        left, right = stream("veth3", 3), stream("veth7", 7, 5)
+        left = stream("veth3", 3)
+        right = stream("veth7", 7, 5)
         links = counter_of(left, right)
 
         counters.carry("veth3", 100, 900)
@@ -74,7 +75,8 @@ class TestLinkCounter:
         assert list(links.count(streams, [])) == [((0, 1, 2), Traffic(100, 900, 2, 1))]
 
     def test_counts_an_interface_later_if_other_streams_use_it(self, counters: Counters) -> None:
-        early, late = stream("eth0", 0), stream("eth0", 1)
+        early = stream("eth0", 0)
+        late = stream("eth0", 1)
         links = counter_of(early, late)
         counters.carry("eth0", 100, 900)
 

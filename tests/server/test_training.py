@@ -51,7 +51,8 @@ class Run:
         checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
         self.training = TrainingRun(prepared, results, checkpoints, self.observe, Peers())
         self._prepared = prepared
-        self._connections, self._prompt = self.training.connections, prompt
+        self._connections = self.training.connections
+        self._prompt = prompt
         self._streams = [self._stream(device) for device in range(5)]
 
     def observe(self, event: Event) -> None:
@@ -149,7 +150,8 @@ def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path
 
 
 def test_leaves_the_model_of_a_checkpoint_that_is_being_written(tmp_path: Path) -> None:
-    saved, last_round = dict[int, bytes](), threading.Event()
+    saved = dict[int, bytes]()
+    last_round = threading.Event()
 
     class SlowCheckpoints(Checkpoints):
         def save(self, checkpoint: Checkpoint) -> Path:

@@ -81,7 +81,8 @@ class TestServerCredentials:
 
         message = error_of(tmp_path, "invalid-value")
 
-        first, last = now + begin - timedelta(hours=1), now + begin + DAY
+        first = now + begin - timedelta(hours=1)
+        last = now + begin + DAY
         dates = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}"
         name = "cert.pem" if begin < timedelta() else "ca.pem"
         assert f"{tmp_path}/server/{name} is valid from {first:%Y-%m-%d %H:%M} to" in message
@@ -117,7 +118,8 @@ class TestCertificateReloader:
         make_keys(tmp_path / "old", 1)
         shutil.copytree(tmp_path / "old", tmp_path / "new")
         make_keys(tmp_path / "new", 1, renew=True)
-        old, new = tmp_path / "old" / "server", tmp_path / "new" / "server"
+        old = tmp_path / "old" / "server"
+        new = tmp_path / "new" / "server"
         reloader = CertificateReloader(read_keys(old))
 
         shutil.copy(new / "key.pem", old)

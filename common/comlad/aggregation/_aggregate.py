@@ -63,7 +63,8 @@ def aggregate(
         previous = to_array("previous", previous).astype(np.float64, copy=False)
         shape = matrix.shape[1:]
         require(previous.shape == shape, "previous.shape", previous.shape, f"must be {shape}")
-    aggregation, n = Aggregation.of(aggregator), len(matrix)
+    aggregation = Aggregation.of(aggregator)
+    n = len(matrix)
     context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
     unit = "vectors" if weights is None else "samples"
     if weights is not None:

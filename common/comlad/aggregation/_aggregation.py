@@ -176,12 +176,14 @@ class Aggregation:
         vectors, context = _drop_non_finite(vectors, context)
         context = self._checked(vectors, context)
         reducer, rows = self._reducer(len(vectors), context)
-        transform, before = None, self.before
+        transform = None
+        before = self.before
         # For a tall matrix, the n×n transform of NNM would be larger than its result.
         may_fuse = reducer and before and not is_tall(vectors)
         if may_fuse and has_shortcut(before[-1].__class__, "__call__", "column_transform"):
             # Fuse the last two components, so that the transformed matrix is never materialized.
-            transform, before = cast("Any", before[-1]).column_transform, before[:-1]
+            transform = cast("Any", before[-1]).column_transform
+            before = before[:-1]
         for component in before:
             n, f = component.output_counts(len(vectors), context.f)
             devices = context.devices if n == len(vectors) else None
@@ -190,7 +192,8 @@ class Aggregation:
             if context.weights is None:
                 context = replace(context, f=f, devices=devices)
         if reducer is None:
-            aggregate, shape = self.rule(vectors, context), vectors.shape[1:]
+            aggregate = self.rule(vectors, context)
+            shape = vectors.shape[1:]
             if (found := np.shape(aggregate)) != shape:
                 raise ValueError(f"{self.rule} returned shape {found}, expected {shape}")
             return np.asarray(aggregate, np.float64)
@@ -207,7 +210,8 @@ class Aggregation:
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
-        context, before = self._checked(rows, context), cast("Any", self.before)
+        context = self._checked(rows, context)
+        before = cast("Any", self.before)
         reducer, n = self._reducer(len(rows), context)
         transform = before[0].column_transform(rows, context) if before else np.asarray
         if reducer is None:
@@ -215,7 +219,8 @@ class Aggregation:
         if isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
             distinct, copies = transform.without_copies()
             if len(copies) <= MAX_DISTINCT:
-                transform, reducer = distinct, replace(reducer, copies=copies)
+                transform = distinct
+                reducer = replace(reducer, copies=copies)
         return by_columns(lambda block: reducer(transform(block)), rows, n, out)
 
     def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
@@ -252,7 +257,8 @@ def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Conte
         return vectors, context
     finite = np.delete(np.arange(len(vectors)), dropped)
     devices = None if context.devices is None else tuple(context.devices[row] for row in finite)
-    left, kept = vectors[finite], replace(context, weights=of_rows(context.weights, finite))
+    left = vectors[finite]
+    kept = replace(context, weights=of_rows(context.weights, finite))
     f = max(context.f - (context.count(vectors) - kept.count(left)), 0)
     return left, replace(kept, f=f, devices=devices)
 

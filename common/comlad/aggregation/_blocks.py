@@ -18,7 +18,8 @@ from comlad.process.memory import release
 from comlad.process.threads import available_cores, fork_safe_pool
 
 # The number of values in a block, and the width of a block with at most `_FEW` rows.
-BLOCK, WIDE = 2**17, 2**13
+BLOCK = 2**17
+WIDE = 2**13
 _FEW = 24
 # Blocks of `Rows` are wider, because threads contend for the GIL between short numpy calls.
 _WIDER = 4
@@ -51,8 +52,10 @@ class Rows:
         dimension: int,
         dtype: np.dtype[Any],
     ) -> None:
-        self._vectors, self.dtype = vectors, dtype
-        self.shape, self.size = (len(vectors), dimension), len(vectors) * dimension
+        self._vectors = vectors
+        self.dtype = dtype
+        self.shape = (len(vectors), dimension)
+        self.size = len(vectors) * dimension
 
     def __len__(self) -> int:
         return len(self._vectors)
@@ -87,7 +90,8 @@ def by_columns(
     `rows` is the height of the function's intermediate matrix, which sets the block width. If `out`
     is given, it receives the result, rounded to its dtype.
     """
-    n, dimension = rows or len(vectors), vectors.shape[1]
+    n = rows or len(vectors)
+    dimension = vectors.shape[1]
     width = WIDE if n <= _FEW else max(BLOCK // n // _ALIGNED * _ALIGNED, _ALIGNED)
     if isinstance(vectors, Rows):
         width = min(max(_WIDER * width, 2 * BLOCK // n // _ALIGNED * _ALIGNED), dimension)

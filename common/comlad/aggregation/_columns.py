@@ -19,7 +19,8 @@ Columns = Floats | list[NDArray[np.floating]]
 _Step = tuple[np.ufunc, int, int]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
-_FEW, _FEW_FLOAT32 = 12, 24
+_FEW = 12
+_FEW_FLOAT32 = 24
 # With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
 MAX_DISTINCT = 6
 
@@ -80,7 +81,8 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
     # nearer one can be included.
     spare = len(columns) - count
-    lesser, greater = columns[:spare], columns[count:]
+    lesser = columns[:spare]
+    greater = columns[count:]
     less = centers - lesser <= greater - centers
     if count < spare:
         included = np.ones(columns.shape, dtype=bool)
@@ -135,7 +137,8 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
     rows = list(block)
     # Computing the unused outputs too would make the median 15% to 50% slower.
     for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
-        first, second = rows[low], rows[high]
+        first = rows[low]
+        second = rows[high]
         if is_low_used:
             rows[low] = np.minimum(first, second)
         if is_high_used:
@@ -163,8 +166,10 @@ def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Ste
     rows = [table for table, count in zip(given, copies, strict=True) for _ in range(count)]
     steps: dict[int, _Step] = {}
     for low, high in _network(len(rows)):
-        first, second = rows[low], rows[high]
-        rows[low], rows[high] = first & second, first | second
+        first = rows[low]
+        second = rows[high]
+        rows[low] = first & second
+        rows[high] = first | second
         steps.setdefault(rows[low], (np.minimum, first, second))
         steps.setdefault(rows[high], (np.maximum, first, second))
     results = rows[trim : len(rows) - trim]
@@ -184,7 +189,8 @@ def _truth_tables(n: int) -> list[int]:
 @cache
 def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
     """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
-    used, steps = set(range(trim, n - trim)), []
+    used = set(range(trim, n - trim))
+    steps = []
     for low, high in reversed(_network(n)):
         if low in used or high in used:
             steps.append((low, high, low in used, high in used))

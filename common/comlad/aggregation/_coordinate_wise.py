@@ -116,7 +116,8 @@ class _MeanOfMiddle(Component, ABC):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        trim, weights = self._trim(n, context.f), context.weights
+        trim = self._trim(n, context.f)
+        weights = context.weights
         # Zeros sort between negative and positive values, so each sign is trimmed separately.
         if weights is not None:
             shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
@@ -126,7 +127,8 @@ class _MeanOfMiddle(Component, ABC):
         groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
         # The smallest values of a group are dropped only if the column has few zeros.
         left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
-        groups, magnitudes = groups[left], magnitudes[left]
+        groups = groups[left]
+        magnitudes = magnitudes[left]
         is_first = np.ones(len(groups), bool)
         is_first[1:] = groups[1:] != groups[:-1]
         # np.add.reduceat would sum in a different order.
@@ -194,7 +196,8 @@ class MeanAroundMedian(NeedsHonestMajority):
         return _kappa_around(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        n, f = self._checked_count(vectors, context), context.f
+        n = self._checked_count(vectors, context)
+        f = context.f
         return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
@@ -242,7 +245,8 @@ def _kept_weights(
     """The weight that each value keeps after both signs are trimmed from the outside in."""
     groups = 2 * columns + (values < 0)
     order = np.lexsort((-np.abs(values), groups))
-    groups, ordered = groups[order], weights[order]
+    groups = groups[order]
+    ordered = weights[order]
     larger = ordered.cumsum() - ordered  # may wrap around, but differences stay correct
     larger -= larger[np.searchsorted(groups, groups)]
     kept = np.empty_like(weights)
@@ -262,7 +266,8 @@ def _sort_by_group(columns: Indices, values: Floats) -> tuple[Indices, Floats]:
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)
     if not (singles == values).all() or columns.max(initial=0) >= 2**31:
-        groups, magnitudes = 2 * columns + (values < 0), np.abs(values)
+        groups = 2 * columns + (values < 0)
+        magnitudes = np.abs(values)
         order = np.lexsort((-magnitudes, groups))
         return groups[order], magnitudes[order]
     # Sorting integers is many times faster. For float32, group and magnitude fit into one integer,

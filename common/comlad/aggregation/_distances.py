@@ -18,7 +18,8 @@ from comlad.aggregation._copies import Weights, of_rows, order_statistic, total_
 from comlad.errors import ConfigError, ErrorCode
 
 # Block sizes that keep temporary arrays in the cache: in values, and in columns.
-_BLOCK, _COLUMNS = 2**19, 2**14
+_BLOCK = 2**19
+_COLUMNS = 2**14
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
 _CLOSE = 1e-4
 # Sums and small multiples of squared norms up to this value do not overflow.
@@ -53,7 +54,8 @@ class FactoredGram:
 
     def blocks(self) -> Iterator[tuple[slice, Floats]]:
         """Yield consecutive rows and their entries, shape (m, n); overflows are not finite."""
-        factor, (n, dimension) = self.factor, self.factor.shape
+        factor = self.factor
+        (n, dimension) = self.factor.shape
         # Keeping the entries right of the diagonal for later rows saves half of the products.
         is_mirrored = n <= _MIRRORED * dimension
         left: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
@@ -134,7 +136,8 @@ def distance_blocks(
     With `only_order`, row i merely sorts like ‖x_i − x_j‖², with the diagonal entry first.
     """
     gram = (_factored_gram if is_tall(vectors) else inner_products)(vectors, weights)
-    squares, n = gram.diagonal().copy(), len(vectors)
+    squares = gram.diagonal().copy()
+    n = len(vectors)
     has_shortcut = only_order and max(squares.tolist()) < _LARGEST_SQUARE
     for rows, block in gram.blocks() if isinstance(gram, FactoredGram) else [(slice(0, n), gram)]:
         if has_shortcut:
@@ -221,7 +224,8 @@ def _distances(block: Floats, squares: Floats, rows: slice) -> Floats:
 def _may_be_clustered(gram: Floats) -> bool:
     """Return False if the norms alone show that no row is close to more than half of the rows."""
     # In a cluster, the ratio of the norms is at most (1 + √_CLOSE)/(1 − √_CLOSE).
-    ascending, half = sorted(gram.diagonal().tolist()), len(gram) // 2
+    ascending = sorted(gram.diagonal().tolist())
+    half = len(gram) // 2
     return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
 
 

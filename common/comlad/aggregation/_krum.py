@@ -43,7 +43,8 @@ class _KrumScores(Component):
         return 6 * (n - f) / honest if honest > 0 else math.inf
 
     def _ranking(self, vectors: Vectors, context: Context) -> NDArray[np.intp]:
-        n, weights = self._checked_count(vectors, context), context.weights
+        n = self._checked_count(vectors, context)
+        weights = context.weights
         count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):

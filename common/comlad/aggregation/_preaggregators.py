@@ -100,9 +100,12 @@ def _smallest(
     if np.count_nonzero(smallest) == count * len(smallest):
         return smallest
     # In these rows too many values are equal to the threshold.
-    rows, order = (np.count_nonzero(smallest, axis=1) > count).nonzero()[0], draw_order()
-    ordered, threshold = distances[rows][:, order], thresholds[rows]
-    less, equal = ordered < threshold, ordered == threshold
+    rows = (np.count_nonzero(smallest, axis=1) > count).nonzero()[0]
+    order = draw_order()
+    ordered = distances[rows][:, order]
+    threshold = thresholds[rows]
+    less = ordered < threshold
+    equal = ordered == threshold
     ties_kept = count - np.count_nonzero(less, axis=1, keepdims=True)
     kept = less | (equal & (np.cumsum(equal, axis=1) <= ties_kept))
     smallest[rows[:, None], order] = kept
@@ -175,7 +178,8 @@ class _Clipper(Component, ABC):
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         self._checked_count(vectors, context)
-        factors, row_norms = np.ones(len(vectors)), norms(vectors)
+        factors = np.ones(len(vectors))
+        row_norms = norms(vectors)
         limit = self._limit(row_norms, context)
         large = row_norms > limit
         factors[large] = limit / row_norms[large]

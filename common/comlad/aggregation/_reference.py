@@ -109,12 +109,16 @@ class FLTrust(Component):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
-        root, lengths = trusted_row(self.trusted, context), norms(vectors)
+        root = trusted_row(self.trusted, context)
+        lengths = norms(vectors)
         divisors = np.where(lengths > 0, lengths, np.inf)
-        direction, total, weights = vectors[root] / divisors[root, None], 0.0, 0.0
+        direction = vectors[root] / divisors[root, None]
+        total = 0.0
+        weights = 0.0
         # Normalize each row first, since a product with a huge vector could overflow.
         for row in np.delete(np.arange(len(vectors)), root):
             unit = vectors[row] / divisors[row, None]
             if (cosine := float(unit @ direction)) > 0:
-                total, weights = total + cosine * unit, weights + cosine
+                total = total + cosine * unit
+                weights = weights + cosine
         return np.array(total * (lengths[root] / weights) if weights else vectors[root], np.float64)

@@ -79,9 +79,11 @@ class GeometricMedian(NeedsHonestMajority):
             return np.array(vectors[rows[row]], np.float64)
         smoothing = self.smoothing or 1e-6 * math.sqrt(square)
         distances = (norms(vectors) if self.start == "zero" else np.sqrt(squares))[rows]
-        copies, weights = as_factors(context.weights, len(vectors))[rows], np.zeros(len(rows))
+        copies = as_factors(context.weights, len(vectors))[rows]
+        weights = np.zeros(len(rows))
         for _ in range(self.iterations):
-            previous, weights = weights, copies / np.maximum(smoothing, distances)
+            previous = weights
+            weights = copies / np.maximum(smoothing, distances)
             weights /= weights.sum()
             if (np.abs(weights - previous) <= _WEIGHT_TOLERANCE * previous).all():
                 break
@@ -126,7 +128,8 @@ class MaximumCorrentropy(NeedsHonestMajority):
         weights = _kernel(squares[rows], variance, copies)
         for _ in range(self.iterations - 1):
             squares = squared_distances_to_mean(gram, weights)
-            previous, weights = weights, _kernel(squares, variance, copies)
+            previous = weights
+            weights = _kernel(squares, variance, copies)
             step = weights - previous
             if step @ gram @ step <= _STEP_TOLERANCE**2 * variance:
                 break
@@ -169,7 +172,8 @@ class CenteredClipping(NeedsHonestMajority):
     uses_weights = True
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        n, dimension = self._checked_count(vectors, context), vectors.shape[1]
+        n = self._checked_count(vectors, context)
+        dimension = vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
         for _ in range(self.iterations):
             distances = np.sqrt(squared_distances_to(vectors, center))
@@ -268,7 +272,8 @@ class CAF(NeedsHonestMajority):
         while weights.sum() > n - 2 * context.f:
             eigenvalue, scores = _top_direction(np.asarray(gram), weights)
             if eigenvalue < lowest:
-                lowest, best = eigenvalue, weights
+                lowest = eigenvalue
+                best = weights
             if not scores.any():  # all remaining vectors are equal
                 break
             weights = weights * (1 - scores)

@@ -64,7 +64,8 @@ class MDA(NeedsHonestMajority):
         """
         if n <= 2 * f:
             return math.inf
-        share, size = f / (n - 2 * f), n - f
+        share = f / (n - 2 * f)
+        size = n - f
         if self.exact:
             return min(8 * f**2 / size, share * (1 + math.sqrt(size)) ** 2)
         return min(18 * f**2 / size, share * (2 + math.sqrt(size)) ** 2)
@@ -141,10 +142,12 @@ class Conflicts:
         return clique if len(clique) == size else None
 
     def _cover(self, among: int, budget: int) -> int | None:
-        forced, is_reducible = 0, True
+        forced = 0
+        is_reducible = True
         while is_reducible:  # first find the vertices that need no branching
             is_reducible = False
-            rest, degrees = among, {}
+            rest = among
+            degrees = {}
             while rest := rest & among:
                 vertex = rest & -rest
                 rest ^= vertex

@@ -81,12 +81,15 @@ class Weighting:
 
         `key` is the name under which the user sets `tolerate`.
         """
-        total, byzantine, noun = self.total, self.byzantine(), self.noun
+        total = self.total
+        byzantine = self.byzantine()
+        noun = self.noun
         if total >= 2**63:
             return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
         if 2 * byzantine < total or not (total and aggregation.uses_f):
             return None
-        count, n = int(self.tolerate), len(self.weights)
+        count = int(self.tolerate)
+        n = len(self.weights)
         largest = sorted(self.weights, key=self.weights.__getitem__, reverse=True)
         who = f"{noun} {largest[0]} has" if count == 1 else f"the {count} largest {noun}s have"
         # Rounded up to a whole percentage.

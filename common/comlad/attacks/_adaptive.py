@@ -87,12 +87,15 @@ class ModelNegation(_NormBounded):
         return view.state or view.honest_vectors.cached(self, lambda: self._train(view))
 
     def _train(self, view: View) -> StateVectors:
-        objective, model, rate = without_local_steps(view.full_objective), view.model, 1.0
+        objective = without_local_steps(view.full_objective)
+        model = view.model
+        rate = 1.0
         gradient = _mean_gradient(objective, model, view)
         for _ in range(self.steps):
             following = _mean_gradient(objective, model - rate * gradient, view)
             if following @ gradient >= 0:
-                model, gradient = model - rate * gradient, following
+                model = model - rate * gradient
+                gradient = following
             else:
                 rate /= 2
         return {_PROGRESS: (model - view.model).astype(view.honest.dtype)}
@@ -134,7 +137,8 @@ class SelectiveOmission(Validated):
 
     def __call__(self, view: View) -> Vector | None:
         data: Any = without_local_steps(view.objective)
-        labels, suppressed = view.subsets, self.classes
+        labels = view.subsets
+        suppressed = self.classes
         # Floats are regression targets, except for the labels ±1 of logistic regression.
         if hasattr(data, "label_of") and (data.labels.dtype.kind != "f" or data.label_of(0) == -1):
             by_subset = np.split(data.labels, np.cumsum(data.sizes)[:-1])
@@ -178,7 +182,8 @@ class Lone(Validated):
         vector = -self.next_state(view)[_DIRECTION]
         if is_sent.all() or not isinstance(chain_stages(view.compressor)[0], TopK):
             vector[~is_sent] = 0
-            count, sizes = max(round(self.share * is_sent.sum()), 1), np.abs(vector)
+            count = max(round(self.share * is_sent.sum()), 1)
+            sizes = np.abs(vector)
             vector[sizes < np.partition(sizes, -count)[-count]] = 0
         else:
             vector[is_sent] = 0
@@ -192,7 +197,8 @@ class Lone(Validated):
 
 def _honest_messages(view: View) -> tuple[NDArray[np.bool_], float]:
     """A mask of the coordinates that any honest device sends, and the median message norm."""
-    is_sent, norms = np.zeros(len(view.honest), bool), []
+    is_sent = np.zeros(len(view.honest), bool)
+    norms = []
     for payload in map(view.compress, view.honest_vectors):
         is_sent[slice(None) if payload.indices is None else payload.indices] = True
         norms.append(np.linalg.norm(payload.values))

@@ -76,11 +76,13 @@ def attack(
     is_matrix = honest.ndim == 2 and honest.size > 0
     require(is_matrix, "honest_vectors.shape", honest.shape, "must be (H, Q) for H devices")
     require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
-    chosen, known = _read(kind, int(f), parameters), HonestVectors(lambda: honest)
+    chosen = _read(kind, int(f), parameters)
+    known = HonestVectors(lambda: honest)
     sent = np.empty((f, honest.shape[1]), honest.dtype)
     bases = np.broadcast_to(known.mean, sent.shape) if own is None else to_array("own", own)
     require(bases.shape == sent.shape, "own.shape", bases.shape, f"must be {sent.shape}")
-    n, rng = len(honest) + f, np.random.default_rng(rng)
+    n = len(honest) + f
+    rng = np.random.default_rng(rng)
     with error_context(f"{type(chosen).__name__}:"):
         if f:
             _check(chosen, n, state is not None)

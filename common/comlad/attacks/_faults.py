@@ -115,9 +115,11 @@ class BitFlip(Validated):
     rate: Fraction = 1.0
 
     def __call__(self, view: View) -> Vector:
-        width, dtype = len(view.honest), view.honest.dtype
+        width = len(view.honest)
+        dtype = view.honest.dtype
         changed = view.rng.random(width) < self.rate
-        unsigned, size = np.dtype(f"u{dtype.itemsize}"), 8 * dtype.itemsize
+        unsigned = np.dtype(f"u{dtype.itemsize}")
+        size = 8 * dtype.itemsize
         bits = np.array([size - 1]) if self.bit == "sign" else view.rng.integers(size, size=width)
         masks = changed.astype(unsigned) << bits.astype(unsigned)
         return np.asarray(view.honest.view(unsigned) ^ masks).view(dtype)

@@ -57,7 +57,9 @@ class ALittleIsEnough(Validated):
         return "z = 0 sends the honest mean; try z = 1.5" if self.z == 0 else None
 
     def __call__(self, view: View) -> Vector:
-        honest, n, z = view.honest_vectors, view.participants or view.device_count, self.z
+        honest = view.honest_vectors
+        n = view.participants or view.device_count
+        z = self.z
         if z is None:
             z = largest_z(n, min(n - len(honest), n // 2) if self.f is None else self.f)
         return honest.mean + (-z if self.direction == "minus" else z) * honest.deviation
@@ -109,7 +111,9 @@ class MinMax(Validated):
 
     def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
         # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
-        squares, along, p_squared = honest.gram.diagonal(), honest.project(p), float(p @ p)
+        squares = honest.gram.diagonal()
+        along = honest.project(p)
+        p_squared = float(p @ p)
         largest = (squares[:, None] + squares - 2 * honest.gram).max()
         roots = along + np.sqrt(along**2 + p_squared * np.maximum(largest - squares, 0))
         return float(roots.min()) / p_squared
@@ -167,7 +171,8 @@ class Mimic(Validated):
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        honest, z = view.honest_vectors, self.next_state(view)["direction"]
+        honest = view.honest_vectors
+        z = self.next_state(view)["direction"]
         return honest[honest.cached((self, "row", id(z)), lambda: honest.project(z).argmax())]
 
     def next_state(self, view: View) -> StateVectors:
@@ -183,9 +188,11 @@ class Mimic(Validated):
             mean = honest.mean
             z = honest[int(honest.squared_distances.argmax())] - mean
         else:
-            mean, z = (rounds * state["mean"] + honest.mean) / (rounds + 1), state["direction"]
+            mean = (rounds * state["mean"] + honest.mean) / (rounds + 1)
+            z = state["direction"]
         # c_j − µ = (c_j − M) + shift, and the sum of c_j − M is zero.
-        v, shift = honest.combine(honest.project(z)), honest.mean - mean
+        v = honest.combine(honest.project(z))
+        shift = honest.mean - mean
         v += len(honest) * (shift @ z) * shift
         z = unit(rounds * z + unit(v))
         return {"direction": z, "mean": mean, "rounds": np.array([rounds + 1.0])}

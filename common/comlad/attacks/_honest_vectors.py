@@ -33,7 +33,9 @@ class HonestVectors(NDArrayOperatorsMixin):
         staleness: Sequence[int] = (),
         devices: Sequence[int] = (),
     ) -> None:
-        self._compute, self.staleness, self.devices = compute, staleness, devices
+        self._compute = compute
+        self.staleness = staleness
+        self.devices = devices
         self._cache: dict[Hashable, Any] = {}
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:

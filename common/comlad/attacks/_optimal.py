@@ -25,7 +25,8 @@ from comlad.config import (
 from comlad.errors import ConfigError
 
 # The constants of ByzFL's line search.
-_FIRST_STEP, _CONTRACTION = 10.0, 0.8
+_FIRST_STEP = 10.0
+_CONTRACTION = 0.8
 _FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
 
 
@@ -139,7 +140,9 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
     fraction: Fraction = 1.0
 
     def __call__(self, view: View) -> Vector:
-        honest, push, f = view.honest_vectors, view.honest, max(self.f, 1)
+        honest = view.honest_vectors
+        push = view.honest
+        f = max(self.f, 1)
         effect = aggregator_effect(view, self.aggregator, f, self.tolerate)
         inlier = push * np.sqrt(np.median(honest.squared_distances) / (push @ push or 1))
         shifts = [push * (len(honest) + f) / f, inlier / 2, inlier, inlier * 2]
@@ -177,12 +180,15 @@ def maximize(function: Callable[[float], float], evaluations: int) -> float:
     The search starts at 0 and takes steps of 10, 20, 40, … while the value increases. After that it
     keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
     """
-    best, step, growing = 0.0, _FIRST_STEP, True
+    best = 0.0
+    step = _FIRST_STEP
+    growing = True
     value = function(best)
     for _ in range(evaluations - 1):
         tried = function(best + step)
         if better := tried > value:
-            best, value = best + step, tried
+            best = best + step
+            value = tried
         growing = growing and better
         step *= 2 if growing else _CONTRACTION
     return best
@@ -243,7 +249,8 @@ class Shift(Validated):
         return view.honest_vectors.cached(self, lambda: self._vector(view))
 
     def _vector(self, view: View) -> Vector:
-        honest, p = view.honest_vectors, self._direction(view)
+        honest = view.honest_vectors
+        p = self._direction(view)
         shift = self.size * float(np.sqrt(honest.squared_distances.mean())) * unit(p)
         if not self.adapt:
             return honest.mean + shift

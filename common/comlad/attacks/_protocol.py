@@ -95,7 +95,8 @@ class View:
             ConfigError: The task belongs to another device, and its subsets are unknown.
         """
         tasks = np.array([task], np.intp)
-        subsets, objective = self.subsets, self.objective
+        subsets = self.subsets
+        objective = self.objective
         if task != self.task:
             if self.permutation is None:
                 raise ConfigError(

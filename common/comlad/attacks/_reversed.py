@@ -151,7 +151,8 @@ class NormHiding(Validated):
         require(2 * f < devices, "f", f, f"must be under half of the {devices} devices")
 
     def __call__(self, view: View) -> Vector:
-        norms, n = np.sort(view.honest_vectors.norms), view.participants or view.device_count
+        norms = np.sort(view.honest_vectors.norms)
+        n = view.participants or view.device_count
         f = n - len(norms) if self.f is None else self.f
         kept = n - NormThresholding(self.beta).removed_count(n, f)
         limit = norms[min(max(kept - f, 0), len(norms) - 1)]

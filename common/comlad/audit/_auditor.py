@@ -67,7 +67,8 @@ class RoundAudit:
 
         A state is None if its upload failed. The audit of a device that has no entry is dropped.
         """
-        cases, self.pending = self.pending, []
+        cases = self.pending
+        self.pending = []
         for device in sorted(self.lookbacks):
             if (round := self.lookbacks.pop(device)()) is not None:
                 self.first_wrong[device] = round
@@ -90,7 +91,8 @@ class RoundAudit:
 
     def digests(self) -> tuple[str, tuple[str, ...]]:
         """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
-        sent, devices = self.sent, range(len(self.plan.tasks))
+        sent = self.sent
+        devices = range(len(self.plan.tasks))
         replies = tuple([sent[device].digest() if device in sent else "" for device in devices])
         return array_digest(self.plan.model).hex(), replies
 
@@ -116,9 +118,12 @@ class Auditor(RoundHook):
         start: ServerState,
         saved: HookState | None = None,
     ) -> None:
-        self.settings, self.method, self.rounds = settings, method, rounds
+        self.settings = settings
+        self.method = method
+        self.rounds = rounds
         self.planned_rounds = rounds  # T; a late failed audit extends `rounds` beyond it
-        self.roster, self.discarded = roster, start.discarded
+        self.roster = roster
+        self.discarded = start.discarded
         self.heterogeneous = {*(settings.heterogeneous or ())}  # a server adds to this set
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
@@ -163,7 +168,8 @@ class Auditor(RoundHook):
         return self.replies.add(device, values, indices)
 
     def closing(self) -> bool:
-        round, settings = self.replies.plan.round, self.settings
+        round = self.replies.plan.round
+        settings = self.settings
         alert_start = self.findings[-1].round + 1 if self.findings else 0
         if settings.alert and round < alert_start + settings.alert:
             settings = replace(settings, per_round=max(settings.per_round or 0, 1))
@@ -171,7 +177,9 @@ class Auditor(RoundHook):
         return self._draw.needs_distances
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        replies, sent, self.discarded = self.replies, self.replies.sent, state.discarded
+        replies = self.replies
+        sent = self.replies.sent
+        self.discarded = state.discarded
         cached = state.cache.updates if replies.plan.max_staleness else {}
         known = {i: case for i, case in self._unaudited.items() if i in cached}
         known |= {i: self.case(i, sent[i]) for i in sent if i in cached}
@@ -204,7 +212,8 @@ class Auditor(RoundHook):
 
         `shared_certificates` maps a device to all devices that would be banned with it.
         """
-        audit, round = self.audit, self.audit.plan.round
+        audit = self.audit
+        round = self.audit.plan.round
         self.scale = audit.scale if self.restored_scale is None else self.restored_scale
         self.restored_scale = None
         for device, (_, verdict) in audit.verdicts.items():
@@ -222,7 +231,8 @@ class Auditor(RoundHook):
         for finding in self.findings[self._recorded :]:
             if finding.out and shared_certificates:
                 self.ban_with(finding, shared_certificates.get(finding.device, ()))
-        new, self._recorded = tuple(self.findings[self._recorded :]), len(self.findings)
+        new = tuple(self.findings[self._recorded :])
+        self._recorded = len(self.findings)
         audited = tuple(sorted(audit.verdicts))
         audit.record = AuditRecord(audited, new, audit.state_bytes, *audit.digests())
 
@@ -252,8 +262,10 @@ class Auditor(RoundHook):
 
     def case(self, device: int, sent: SentReply) -> Case:
         """A reply in the open round, together with the server's knowledge of the device's state."""
-        replies, assignment = self.replies, self.replies.plan_of(device).assignment_for([device])
-        steps, most = [replies.cohort.steps.get(device, 0)], self.method.local.settings.steps
+        replies = self.replies
+        assignment = self.replies.plan_of(device).assignment_for([device])
+        steps = [replies.cohort.steps.get(device, 0)]
+        most = self.method.local.settings.steps
         replicated = self.method.estimator.replicated if replies.has_state(device) else ()
         known = {name: replies.states[device][name] for name in replicated}
         case = Case(device, assignment.with_steps(steps, most), sent, known)
@@ -286,7 +298,8 @@ class Auditor(RoundHook):
 
     def _follow_states(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
         """Note the state from which each device must continue."""
-        replies, committed = self.replies, dict(self.committed)
+        replies = self.replies
+        committed = dict(self.committed)
         for device in filter(replies.has_state, replies.cohort.recovered):
             recovered = state_digest(replies.recovered_state(device))
             committed[device] = *committed.get(device, ())[:1], recovered

@@ -88,7 +88,8 @@ class RawReplies:
         if len(data) < COMMITMENT_BYTES:
             reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
             raise MessageError(reason, key="indices", code="wrong-size")
-        before, after = data[: len(EMPTY_DIGEST)], data[len(EMPTY_DIGEST) :]
+        before = data[: len(EMPTY_DIGEST)]
+        after = data[len(EMPTY_DIGEST) :]
         if not self.has_state(device):
             is_known = before == EMPTY_DIGEST
         elif device in self.cohort.recovered and before not in self.committed.get(device, ()):

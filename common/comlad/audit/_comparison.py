@@ -65,7 +65,8 @@ def arithmetic_risk(method: Method) -> str | None:
 
 def false_alarm_risk(method: Method) -> str | None:
     """The reason why an honest reply from different hardware may exceed the tolerance, if any."""
-    objective, stages = method.local.objective, chain_stages(method.compressor)
+    objective = method.local.objective
+    stages = chain_stages(method.compressor)
     is_random = getattr(objective, "draws_randomly", False)
     is_coarse = getattr(objective, "has_half_precision", False)
     risks = {
@@ -112,7 +113,8 @@ def could_give(
     `vector` is the honest one as the server computed it, shape (Q,). `tolerance` is the largest
     allowed difference, overall or in each coordinate. `sent` must have finite values.
     """
-    floats, (first, *others) = np.finfo(vector.dtype), chain_stages(compressor)
+    floats = np.finfo(vector.dtype)
+    (first, *others) = chain_stages(compressor)
     rounding = _OWN_ROUNDING * float(floats.eps)
     ends = vector + _OUTWARD * (tolerance + rounding * np.abs(vector) + float(floats.tiny))
     if not isinstance(first, RandomSparsification | TopK | RoundRobin):
@@ -128,7 +130,8 @@ def could_give(
     kept = ends[:, sent.indices]
     if isinstance(first, TopK):
         least, most = _magnitudes(ends)
-        least[sent.indices], chunk = 0, min(first.chunk or len(vector), len(vector))
+        least[sent.indices] = 0
+        chunk = min(first.chunk or len(vector), len(vector))
         left_out = np.maximum.reduceat(least, np.arange(0, len(vector), chunk))
         if (most[sent.indices] < left_out[sent.indices // chunk]).any():
             return False
@@ -172,7 +175,9 @@ def _quantized(
     stage: _Quantizer, ends: _Intervals, scales: Vector, rng: Generator
 ) -> tuple[_Intervals, _Intervals]:
     """The intervals of a quantizer's scales, and of its values given the sent scales."""
-    uniforms, magnitudes, scale = rng.random(ends.shape[1]), _magnitudes(ends), scales[0]
+    uniforms = rng.random(ends.shape[1])
+    magnitudes = _magnitudes(ends)
+    scale = scales[0]
     if isinstance(stage, StochasticQuantization):
         low, high = scales
         values = np.where(uniforms < (ends - low) / (high - low), high, low)
@@ -191,20 +196,25 @@ def _quantized(
 
 def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bool:
     """Check the signs, the scales of each chunk, and the resulting levels."""
-    count, levels = ends.shape[1], np.abs(sent.values)
+    count = ends.shape[1]
+    levels = np.abs(sent.values)
     # The quantizer computes in float32, and truncates its scales to 8 significant bits.
     ends = ends + _OUTWARD * ((stage.chunk + _OWN_ROUNDING) * 2.0**-23 * np.abs(ends) + 2.0**-120)
     cut = np.array([[1 - 2.0**-7], [1]])
     if ((sent.values > 0) & (ends[1] < 0) | (sent.values < 0) & (ends[0] > 0)).any():
         return False
-    magnitudes, chunks = _magnitudes(ends), np.arange(count) // stage.chunk
+    magnitudes = _magnitudes(ends)
+    chunks = np.arange(count) // stage.chunk
     low, *steps = stage.scales(sent.value_bytes, count).T[:, chunks].astype(np.float64)
     if stage.bits <= 2:
-        is_large, limits = levels > low, np.sqrt(_group_means(magnitudes**2, chunks))
+        is_large = levels > low
+        limits = np.sqrt(_group_means(magnitudes**2, chunks))
         is_divided = np.where(is_large, magnitudes[1] >= limits[0], magnitudes[0] <= limits[1])
         means = cut * _group_means(magnitudes, 2 * chunks + is_large)
         return (stage.bits == 1 or bool(is_divided.all())) and _within(levels, means)
-    step, top, starts = steps[0], 2 ** (stage.bits - 1) - 1, np.arange(0, count, stage.chunk)
+    step = steps[0]
+    top = 2 ** (stage.bits - 1) - 1
+    starts = np.arange(0, count, stage.chunk)
     smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunks]
     largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunks]
     multiples = np.rint((magnitudes - low) / np.where(step > 0, step, 1)).clip(0, top)

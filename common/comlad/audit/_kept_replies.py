@@ -16,7 +16,9 @@ class KeptReplies:
     """Verifies every accepted reply in chosen rounds of a replayed run."""
 
     def __init__(self, auditor: Auditor) -> None:
-        self._auditor, self._verifier, self._scale = auditor, auditor.verifier, auditor.scale
+        self._auditor = auditor
+        self._verifier = auditor.verifier
+        self._scale = auditor.scale
         self._has_commitments = auditor.has_commitments
         # The correct state, by device id and by the digest that the device committed to.
         self._states = defaultdict[int, dict[bytes, StateVectors]](dict)
@@ -26,14 +28,16 @@ class KeptReplies:
 
         If the round is drawn, return the fault in each device's reply, or an empty string if none.
         """
-        replies, sent = self._auditor.replies, self._auditor.replies.sent
+        replies = self._auditor.replies
+        sent = self._auditor.replies.sent
         if self._has_commitments:
             for device in filter(replies.has_state, replies.cohort.recovered):
                 state = replies.recovered_state(device)
                 self._states[device][state_digest(state)] = state
         reasons = {}
         for device in sorted(replies.cohort.accepted) if is_drawn or self._has_commitments else ():
-            case, note = self._auditor.case(device, sent[device]), ""
+            case = self._auditor.case(device, sent[device])
+            note = ""
             if self._has_commitments:
                 states = self._states[device]
                 before = states[case.sent.before] if replies.has_state(device) else {}

@@ -26,7 +26,9 @@ class Lookback(RoundHook):
     name = "lookback"
 
     def __init__(self, auditor: Auditor, rollback: Rollback, saved: HookState | None) -> None:
-        self._auditor, self._rollback, build = auditor, rollback, describe_build()
+        self._auditor = auditor
+        self._rollback = rollback
+        build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
         earlier = Arithmetic(build=saved.values["build"] if saved else build)
         self._is_enabled = rounds_alike(auditor.method, earlier, build, is_match=False)
@@ -39,7 +41,8 @@ class Lookback(RoundHook):
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         if self._rollback.last is not None:  # it may have truncated the history
-            self._verified, distances = {}, {}
+            self._verified = {}
+            distances = {}
         auditor = self._auditor
         limit = auditor.settings.lookback * median(distances.values() or [0])
         suspects = {device for device, distance in distances.items() if not distance < limit}

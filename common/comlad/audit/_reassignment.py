@@ -30,7 +30,9 @@ class Reassignment(RoundHook):
     def __init__(
         self, roster: Roster, copies: Collection[int], saved: HookState | None = None
     ) -> None:
-        self._roster, self._copies, zeros = roster, list(copies), np.zeros(roster.devices.count)
+        self._roster = roster
+        self._copies = list(copies)
+        zeros = np.zeros(roster.devices.count)
         self._scores = saved.arrays if saved else {"devices": zeros, "subsets": zeros}
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
@@ -52,11 +54,13 @@ class Reassignment(RoundHook):
         if not self._scores["devices"].any():
             return plan
         movable = np.flatnonzero(~np.isin(held, self._copies))
-        scores, debts = self._scores["devices"][movable], self._scores["subsets"][held[movable]]
+        scores = self._scores["devices"][movable]
+        debts = self._scores["subsets"][held[movable]]
         count = np.count_nonzero(scores)
         unreliable = movable[np.argsort(-scores, kind="stable")[:count]]
         donors = movable[np.lexsort((-scores, debts))[:count]]  # they hold the least missed subsets
-        self._held, permutation = held.copy(), np.empty_like(held)
+        self._held = held.copy()
+        permutation = np.empty_like(held)
         self._held[unreliable] = held[donors]
         self._held[np.setdiff1d(donors, unreliable)] = held[np.setdiff1d(unreliable, donors)]
         permutation[plan.tasks] = self._held

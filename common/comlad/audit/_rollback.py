@@ -58,7 +58,8 @@ class Rollback(RoundHook):
     name = "rollback"
 
     def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
-        self._auditor, self._method = auditor, auditor.method
+        self._auditor = auditor
+        self._method = auditor.method
         values, arrays = saved or ({"searched": (), "unchecked": ()}, {})
         self.history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
         self._searched = set[int](values["searched"])
@@ -75,7 +76,8 @@ class Rollback(RoundHook):
     @property
     def suspects(self) -> list[int]:
         """The devices that were excluded before the open round, and have not been searched yet."""
-        round, findings = self._before.round, self._auditor.findings
+        round = self._before.round
+        findings = self._auditor.findings
         return sorted({f.device for f in findings if f.out and f.round < round} - self._searched)
 
     def search(self) -> Iterator[bool]:
@@ -85,7 +87,9 @@ class Rollback(RoundHook):
         """
         if not (devices := self.suspects):
             return
-        recomputed, first, is_wrong = 0, None, False
+        recomputed = 0
+        first = None
+        is_wrong = False
         for position, _, is_wrong in self.recompute({device: {} for device in devices}):
             recomputed += 1
             if is_wrong:
@@ -100,7 +104,8 @@ class Rollback(RoundHook):
     def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
         for _ in self.search():
             pass
-        (self.last, position), self._found = self._found or (None, None), None
+        (self.last, position) = self._found or (None, None)
+        self._found = None
         before = self._before
         del self._before  # it holds the old optimizer state
         if self.last is None or position is None:
@@ -111,8 +116,10 @@ class Rollback(RoundHook):
         entry = self.history[position] if len(self.history) else {"model": initial_model()}
         self.history.truncate(position)
         self._auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
-        self._unchecked, self._auditor.roster.busy = set(), {}
-        discarded, model = state.round - position, entry["model"]
+        self._unchecked = set()
+        self._auditor.roster.busy = {}
+        discarded = state.round - position
+        model = entry["model"]
         self._auditor.rounds = max(self._auditor.rounds, self._auditor.planned_rounds + discarded)
         restored = int(entry["round"][0]) if "round" in entry else state.discarded
         self.last = self.last._replace(restored=restored, discarded=discarded - state.discarded)
@@ -130,8 +137,11 @@ class Rollback(RoundHook):
     def _entry(self, before: ServerState) -> Arrays:
         """The state before the closing round, its plan, and the digests of its accepted replies."""
         replies = self._auditor.replies
-        plan, cohort, sent = replies.plan, replies.cohort, replies.sent
-        rows, digests = [], b""
+        plan = replies.plan
+        cohort = replies.cohort
+        sent = replies.sent
+        rows = []
+        digests = b""
         for device in sorted(cohort.accepted):
             own = replies.plan_of(device)
             last = own.last_accepted[device].next_round if own.last_accepted else 0
@@ -185,7 +195,8 @@ class Rollback(RoundHook):
 
     def _assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
         """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
-        method, model = self._method, entry.get("sent", entry["model"])
+        method = self._method
+        model = entry.get("sent", entry["model"])
         round, full_round, max_staleness = entry["round"].tolist()
         state = ServerState(round, model, sent=method.downlink.start(model, {}))
         planned = plan_round(method, state, None, max_staleness).assignment_for([device])
@@ -227,11 +238,13 @@ class History:
         """Add an entry; return False if it does not fit."""
         header = json.dumps([(name, a.dtype.str, a.shape) for name, a in arrays.items()]).encode()
         head = np.frombuffer(len(header).to_bytes(_LENGTH_BYTES) + header, np.uint8)
-        parts, end = [head, *arrays.values()], self._starts[-1]
+        parts = [head, *arrays.values()]
+        end = self._starts[-1]
         if (size := end + sum(part.nbytes for part in parts)) > self._max_bytes:
             return False
         if size > len(self._buffer):
-            old, self._buffer = self.data, np.empty(min(2 * size, self._max_bytes), np.uint8)
+            old = self.data
+            self._buffer = np.empty(min(2 * size, self._max_bytes), np.uint8)
             self._buffer[:end] = old
         for part in parts:
             self._buffer[end : end + part.nbytes] = part.ravel().view(np.uint8)
@@ -247,9 +260,11 @@ class History:
     def _read(self, start: int) -> tuple[Arrays, int]:
         """The entry at an offset, and the offset of the next one."""
         header = start + _LENGTH_BYTES
-        end, arrays = header + int.from_bytes(self._buffer[start:header].tobytes()), {}
+        end = header + int.from_bytes(self._buffer[start:header].tobytes())
+        arrays = {}
         for name, dtype, shape in json.loads(self._buffer[header:end].tobytes()):
-            start, end = end, end + np.dtype(dtype).itemsize * prod(shape)
+            start = end
+            end = end + np.dtype(dtype).itemsize * prod(shape)
             arrays[name] = self._buffer[start:end].copy().view(dtype).reshape(shape)
         return arrays, end
 

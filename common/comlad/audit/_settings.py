@@ -72,7 +72,8 @@ class Audit(Validated):
         Validated.__post_init__(self)
         count = self.per_round
         require(count is None or count > 0, "per_round", count, "must be above 0")
-        share, hint = self.by_distance, "replies near the aggregate must be audited too"
+        share = self.by_distance
+        hint = "replies near the aggregate must be audited too"
         require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
 
     @property
@@ -121,13 +122,15 @@ class Draw:
         count = int(table.per_round) + (rng.random() < table.per_round % 1)
         self._by_distance = [rng.random() < table.by_distance for _ in range(count)]
         self.needs_distances = any(self._by_distance)
-        self._rng, self._closing_share = rng, 0.0
+        self._rng = rng
+        self._closing_share = 0.0
         if rounds_left < table.closing:
             self._closing_share = 1 / table.closing if rounds_left else 1.0
 
     def devices(self, replied: Iterable[int], distances: Mapping[int, float]) -> list[int]:
         """Draw ascending device ids. A reply without a distance counts as the farthest."""
-        left, drawn = sorted(replied), []
+        left = sorted(replied)
+        drawn = []
         for by_distance in self._by_distance[: len(left)]:
             weights = _weights(left, distances) if by_distance else [1.0] * len(left)
             *bounds, total = accumulate(weights)

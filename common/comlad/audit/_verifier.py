@@ -30,7 +30,9 @@ from comlad.rounds import DeviceGroup, DeviceRound, ServerState, plan_round, run
 
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
 # differ, along `_DIRECTIONS` directions and their opposites. It allows `_MARGIN` times the effect.
-_SHIFT, _DIRECTIONS, _MARGIN = 256, 4, 4
+_SHIFT = 256
+_DIRECTIONS = 4
+_MARGIN = 4
 # Beyond this magnitude the run has diverged, and one host may overflow where another does not.
 _HUGE = 1e30
 _WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
@@ -64,7 +66,8 @@ class Verifier:
     """
 
     def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
-        self._method, self._rounding = method, method.local.rounding
+        self._method = method
+        self._rounding = method.local.rounding
         self._is_exact = method.state.has_optimizer
         devices = range(method.device_count)
         self._heterogeneous = devices if heterogeneous is None else heterogeneous
@@ -82,7 +85,8 @@ class Verifier:
             if case.before is None:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
-        scale, honest = max(scale, own.largest) if own.largest < _HUGE else scale, own.payload
+        scale = max(scale, own.largest) if own.largest < _HUGE else scale
+        honest = own.payload
         if _has_bytes(honest, sent) and (
             not sent.after or state_digest(own.state_after(honest)) == sent.after
         ):
@@ -105,7 +109,8 @@ class Verifier:
         model = assignment.model.copy()
         model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
         case = Case(0, replace(assignment, model=model), SentReply(b"", b""), {})
-        own, again = self._compute(case), self._compute(case).payload
+        own = self._compute(case)
+        again = self._compute(case).payload
         if not _has_bytes(own.payload, SentReply(again.value_bytes, again.index_bytes)):
             message = (
                 "[audit] requires deterministic updates, but computing the same reply twice gave "
@@ -127,7 +132,8 @@ class Verifier:
 
     def read(self, case: Case) -> Payload:
         """Decode the reply; raises MessageError if the server rejects it."""
-        compressor, width = self._compressor(case), self._method.width
+        compressor = self._compressor(case)
+        width = self._method.width
         mask = mask_for(compressor, width, case.assignment.mask_key(0))
         (payload,) = read_all(compressor, [(case.sent.values, case.sent.indices)], width, [mask])
         largest = float(np.abs(payload.values).max(initial=0))  # the limit may overflow its type
@@ -153,14 +159,16 @@ class Verifier:
             if not np.abs(own.residual).max() < _HUGE:
                 return Verdict(scale)
             return Verdict(scale, f"its reply is invalid: {error}", tolerance, expected)
-        after, compressor = own.state_after(payload), self._compressor(case)
+        after = own.state_after(payload)
+        compressor = self._compressor(case)
         # Sums with the state are rounded too. The cap keeps an inflated state from helping.
         used = list(_results(own).values())
         if case.after is not None:
             used.append(dense(payload, expected))
         of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, used))
         of_state = np.fmin(of_state, MAX_TOLERANCE * scale)
-        nearby, bound = self._nearby(case, _SHIFT), tolerance
+        nearby = self._nearby(case, _SHIFT)
+        bound = tolerance
 
         def draws() -> Draws:
             return self._groups[case.device].draws(case.assignment, [0])[0]
@@ -186,7 +194,8 @@ class Verifier:
     def _compute(self, case: Case) -> _Computed:
         state = {**(case.before or {}), **case.known}
         run = run_devices(self._groups[case.device], case.assignment, [state])
-        residual, payload = cast("Vector", run.residuals[0]), cast("Payload", run.payloads[0])
+        residual = cast("Vector", run.residuals[0])
+        payload = cast("Payload", run.payloads[0])
         return _Computed(run, residual, payload, float(np.abs(run.gradients[0].gradient).max()))
 
     def _nearby(self, case: Case, shift: int) -> Iterator[_Computed]:
@@ -235,10 +244,13 @@ def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]
 
     The shifts sum to 0, because the sum of a network's bit patterns seeds its dropout.
     """
-    bits, magnitudes = model.view(f"i{model.itemsize}"), np.abs(model)
+    bits = model.view(f"i{model.itemsize}")
+    magnitudes = np.abs(model)
     movable = rng.permutation(np.flatnonzero((magnitudes > 1 / _HUGE) & (magnitudes < _HUGE)))
-    steps, half = np.zeros_like(bits), max(len(movable) // 2, 1)
-    steps[movable[:half]], steps[movable[half : 2 * half]] = shift, -shift
+    steps = np.zeros_like(bits)
+    half = max(len(movable) // 2, 1)
+    steps[movable[:half]] = shift
+    steps[movable[half : 2 * half]] = -shift
     return (bits + steps).view(model.dtype), (bits - steps).view(model.dtype)
 
 
@@ -247,8 +259,10 @@ def _describe_difference(sent: Vector, honest: Vector) -> str:
         return "its reply is all zeros, but the honest one is not"
     if not honest.any():
         return "the honest reply is all zeros, but its reply is not"
-    sent, honest = sent.astype(np.float64), honest.astype(np.float64)
-    factor, norm = float(sent @ honest / (honest @ honest)), np.hypot.reduce
+    sent = sent.astype(np.float64)
+    honest = honest.astype(np.float64)
+    factor = float(sent @ honest / (honest @ honest))
+    norm = np.hypot.reduce
     if norm(sent - factor * honest) < 1e-3 * norm(sent) and abs(factor - 1) > 0.01:
         return f"its reply is {factor:.4g} times the honest one"
     distance = norm(sent - honest) / norm(honest)

@@ -84,11 +84,13 @@ class DracoRepetition(Draco):
     @np.errstate(over="ignore", invalid="ignore")
     def decode(self, received: ReceivedVectors) -> DecodingResult:
         max_byzantine = self.max_byzantine(received.device_count)
-        vectors, groups = received.vectors, received.tasks // self.load
+        vectors = received.vectors
+        groups = received.tasks // self.load
         sizes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))
         largest = float(received.state.get("largest", 0.0))
         failed = DecodingResult(None, (), received.state)
-        majorities, trusted = [], set[int]()
+        majorities = []
+        trusted = set[int]()
         for group in range(received.device_count // self.load):
             members = np.flatnonzero((groups == group) & np.isfinite(sizes))
             if len(members) <= max_byzantine:
@@ -187,7 +189,8 @@ class DracoCyclic(Draco):
     def encode(
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
-        dimension, weights = gradients.shape[1], reed_solomon_code(devices, self.load).weights
+        dimension = gradients.shape[1]
+        weights = reed_solomon_code(devices, self.load).weights
         parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
         coded = np.empty((len(rows), len(parts), dimension))
         count = max(1, _MAX_COPIED // dimension)
@@ -215,7 +218,8 @@ class DracoCyclic(Draco):
         largest = max(rows.size, float(received.state.get("largest", 0.0)))
         rounded = rows.with_tolerance(received.rounding, largest)
         # A failed search is slow, so skip the strict attempt while hosts round differently.
-        skips_strict, fit = rounded is rows or received.state.get("inexact"), None
+        skips_strict = rounded is rows or received.state.get("inexact")
+        fit = None
         attempts = [rounded] if skips_strict else [rows, rounded]
         with suppress(np.linalg.LinAlgError):  # a singular matrix or no convergence; never observed
             fit = decode(attempts, received.tasks[suspected], received.rng)

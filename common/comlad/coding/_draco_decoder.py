@@ -174,7 +174,8 @@ def _candidates(
         yield np.union1d(received.erased, suspects), none
     if not received.max_errors:
         return
-    rows, width = received.rows, 2 * received.max_errors + 8
+    rows = received.rows
+    width = 2 * received.max_errors + 8
     if rows.shape[1] > width:  # this many random projections are as informative as all columns
         rows = rows @ (rng.normal(size=(rows.shape[1], width)) / np.sqrt(width))
     locator = ErrorLocator(received.code, rows, _PROJECTION_SLACK * received.max_distance, rng)
@@ -205,7 +206,8 @@ def dense_neighborhoods(
     scores[excluded] = 0
     scores[located] = 0.5
     # The density of a row is the largest sum of scores over a run of rows that contains it.
-    before, after = np.zeros(n), np.zeros(n)
+    before = np.zeros(n)
+    after = np.zeros(n)
     for i in chain(range(n), range(n)):  # twice, since the last row is next to the first
         before[i] = max(0.0, before[i - 1] + scores[i - 1])
         after[-1 - i] = max(0.0, after[-i] + scores[-i])

@@ -100,7 +100,8 @@ class ErrorLocator:
             left, values, _ = np.linalg.svd(windows, full_matrices=True)
         except np.linalg.LinAlgError:  # LAPACK's fast algorithm occasionally fails to converge
             squares, left = np.linalg.eigh(windows @ windows.conj().T)
-            left, values = left[:, ::-1], np.sqrt(np.maximum(squares[::-1], 0))
+            left = left[:, ::-1]
+            values = np.sqrt(np.maximum(squares[::-1], 0))
         signatures = self.code.error_signatures(len(windows))
         ranks = {max_errors, *(int(np.count_nonzero(values > part * values[0])) for part in _NOISE)}
         for rank in sorted({min(rank, len(windows) - 1) for rank in ranks}):

@@ -191,7 +191,8 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     first, *second = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
         raise invalid("kind", _kind_of(first), "must be a sparsifier")
-    values, length = second[0] if second else Identity(first.dtype), 10**7
+    values = second[0] if second else Identity(first.dtype)
+    length = 10**7
 
     def size(count: int) -> float:
         indices = mean_index_bits(length, count) if mask_scope(compressor) == "none" else 0

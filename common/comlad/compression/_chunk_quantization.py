@@ -128,9 +128,11 @@ class ChunkQuantization(Quantizer):
     @np.errstate(all="ignore")  # the server rejects non-finite values
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
         """Compute ±a ± j s. Both products are exact, so a fused multiply-add changes nothing."""
-        vector, (signs, levels) = recycled(dimension, np.float32), _tables(self.bits)
+        vector = recycled(dimension, np.float32)
+        (signs, levels) = _tables(self.bits)
         for chunks, scales, packed in self._blocks(vector, data):
-            floats, rows = _as_floats(scales), packed.astype(np.intp)
+            floats = _as_floats(scales)
+            rows = packed.astype(np.intp)
             np.multiply(_look_up(signs, rows, chunks), floats[:, :1], out=chunks)
             if self.bits > 1:
                 steps = _look_up(levels, rows, chunks)
@@ -141,7 +143,8 @@ class ChunkQuantization(Quantizer):
 
 def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
     """Yield (start index, block of chunks as rows). A shorter last chunk is a block of its own."""
-    whole, step = len(vector) - len(vector) % chunk, max(_BLOCK // chunk, 1) * chunk
+    whole = len(vector) - len(vector) % chunk
+    step = max(_BLOCK // chunk, 1) * chunk
     for start in range(0, whole, step):
         yield start, vector[start : min(start + step, whole)].reshape(-1, chunk)
     if whole < len(vector):

@@ -77,7 +77,8 @@ class Natural(Quantizer):
     dtype: Literal["float32", "float64"] = "float32"
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        smallest, largest = np.finfo(self.dtype).minexp, np.finfo(self.dtype).maxexp - 1
+        smallest = np.finfo(self.dtype).minexp
+        largest = np.finfo(self.dtype).maxexp - 1
         magnitudes = np.abs(vector.astype(np.float64, copy=False))
         too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
         magnitudes[too_large] = 0
@@ -93,7 +94,8 @@ class Natural(Quantizer):
         return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        codes, size = unpack_codes(data, dimension, self._width), np.dtype(self.dtype).itemsize
+        codes = unpack_codes(data, dimension, self._width)
+        size = np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
         floats = codes.astype(f"u{size}") << 8 * size - self._width
         return np.asarray(floats.view(self.dtype))
@@ -115,7 +117,8 @@ class _Floats:
     delta = 0.0
 
     def __init__(self, dtype: str, preserves: Preserved) -> None:
-        self._dtype, self.preserves = np.dtype(dtype), preserves
+        self._dtype = np.dtype(dtype)
+        self.preserves = preserves
 
     def size(self, count: int) -> int:
         return count * self._dtype.itemsize
@@ -140,13 +143,15 @@ class _Float16:
     delta = 2.0**-22
     # The range of e: from mapping the smallest float16 to the smallest float64, up to the largest
     # e at which every float16 still fits into a float64.
-    _LOWEST, _HIGHEST = -1050, 1008
+    _LOWEST = -1050
+    _HIGHEST = 1008
 
     def size(self, count: int) -> int:
         return 2 + 2 * count
 
     def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        largest, exponent = float(np.abs(vector).max()), 0
+        largest = float(np.abs(vector).max())
+        exponent = 0
         if isfinite(largest):
             if largest:
                 exponent = min(max(frexp(largest)[1] - 15, self._LOWEST), self._HIGHEST)

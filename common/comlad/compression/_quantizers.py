@@ -117,7 +117,8 @@ class Qsgd(Quantizer):
             raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
         if not norm:
             _require_zeros(codes, "the norm is 0")
-        sign, signed = 1 << self._width - 1, codes.view(np.int32)
+        sign = 1 << self._width - 1
+        signed = codes.view(np.int32)
         multiples = np.where(signed < sign, signed, sign - signed)
         return norm * (multiples / self.levels)
 
@@ -161,7 +162,8 @@ class TernGrad(Quantizer):
         return Payload(np.take([0 * scale, scale, -scale], digits[:count]), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        scale, octets = _unpack_scale(data, "the scale"), np.frombuffer(data, np.uint8, offset=8)
+        scale = _unpack_scale(data, "the scale")
+        octets = np.frombuffer(data, np.uint8, offset=8)
         if octets.max() >= len(_DIGITS):
             raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
         digits = _DIGITS.take(octets, axis=0).reshape(-1)
@@ -201,7 +203,8 @@ class ScaledSign(Quantizer):
         return Payload(np.take([scale, -scale], negative), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        scale, negative = _unpack_scale(data, "the scale"), _unpack_bits(data[8:], dimension)
+        scale = _unpack_scale(data, "the scale")
+        negative = _unpack_bits(data[8:], dimension)
         if not scale:
             _require_zeros(negative, "the scale is 0")
         return np.take([scale, -scale], negative)
@@ -249,7 +252,8 @@ class StochasticQuantization(Quantizer):
             )
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        low, high = float(vector.min()), float(vector.max())
+        low = float(vector.min())
+        high = float(vector.max())
         if not (isfinite(low) and isfinite(high)):
             low = high = nan  # the server rejects NaN
         elif self.range != "data":

@@ -17,7 +17,8 @@ from comlad.rng import RandomStream, keyed_numbers, run_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
 # A mask key consists of bytes that are fixed for the run, followed by the round number.
-_RUN_BYTES, _ROUND_BYTES = 12, 4
+_RUN_BYTES = 12
+_ROUND_BYTES = 4
 _BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
 _SHORT = 2**8
@@ -172,7 +173,8 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
     """The kept coordinate of each cell (docs/reference/protocol.md); ascending, read-only."""
     round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
     numbers = keyed_numbers(key[:_RUN_BYTES] + bytes(_ROUND_BYTES), -(-count // 2))
-    halves, mask = numbers.astype("<u8", copy=False).view("<u4"), np.empty(count, np.int64)
+    halves = numbers.astype("<u8", copy=False).view("<u4")
+    mask = np.empty(count, np.int64)
     for first in range(0, count, _BLOCK):
         last = min(first + _BLOCK, count)
         starts = (np.arange(first, last + 1, dtype=np.uint64) * dimension // count).astype("u4")
@@ -199,7 +201,8 @@ def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
     Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
     they are drawn. For a small `count`, time and memory do not depend on `dimension`.
     """
-    length, count = dimension // parts, count // parts
+    length = dimension // parts
+    count = count // parts
     if count <= length // 2:
         chosen = _first_distinct(key, length, count)
     else:
@@ -225,7 +228,8 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
         indices = pairs >> np.uint64(32)
         first = np.ones(numbers, bool)
         np.not_equal(indices[1:], indices[:-1], out=first[1:])
-        pairs, indices = pairs[first], indices[first]
+        pairs = pairs[first]
+        indices = indices[first]
         if len(indices) >= count:
             break
         numbers *= 2
@@ -237,7 +241,8 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
 
 def _scale(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
     """floor(m · length / 2^64) for each number m; `length` must be below 2^32."""
-    half, factor = np.uint64(32), np.uint64(length)
+    half = np.uint64(32)
+    factor = np.uint64(length)
     low = (numbers & np.uint64(2**32 - 1)) * factor >> half
     scaled: NDArray[np.uint64] = ((numbers >> half) * factor + low) >> half
     return scaled

@@ -34,8 +34,10 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     rows, count = indices.shape
     if not count:
         return [b""] * rows
-    width, flat = rice_parameter(dimension, count), indices.ravel()
-    low, size = count * width, _code_bytes(max(flat[count - 1 :: count].tolist()) + 1, count, width)
+    width = rice_parameter(dimension, count)
+    flat = indices.ravel()
+    low = count * width
+    size = _code_bytes(max(flat[count - 1 :: count].tolist()) + 1, count, width)
     gaps = flat - 1
     gaps[1:] -= flat[:-1]
     firsts = gaps[::count]
@@ -63,14 +65,17 @@ def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
 
     Memory use is proportional to the size of the codes, even if `count` is much larger.
     """
-    rows, size, width = len(codes), max(map(len, codes)), rice_parameter(dimension, count)
+    rows = len(codes)
+    size = max(map(len, codes))
+    width = rice_parameter(dimension, count)
     if size > (limit := max_index_bytes(dimension, count)):
         raise _error(f"expected at most {limit} bytes of indices, but got {size}", "wrong-size")
     padded = np.array(codes, f"S{size or 1}")
     if padded.tolist() != list(codes):
         raise _error("the Rice code of the indices ends with a zero byte")
     data = padded.view(np.uint8)
-    bits, low = np.unpackbits(data, bitorder="little").reshape(rows, -1), count * width
+    bits = np.unpackbits(data, bitorder="little").reshape(rows, -1)
+    low = count * width
     unary = bits[:, low:]
     (ones,) = unary.ravel().view(bool).nonzero()
     if len(ones) != rows * count:

@@ -88,8 +88,10 @@ class BaseSparsifier(Validated, ABC):
         draws: Sequence[Draws],
         second_stage: Callable[[Payload, Draws], Payload] | None = None,
     ) -> list[Payload]:
-        dimension, payloads = len(vectors[0]), []
-        write, scale = FLOAT_TYPES[self.dtype].write, self._scale(dimension)
+        dimension = len(vectors[0])
+        payloads = []
+        write = FLOAT_TYPES[self.dtype].write
+        scale = self._scale(dimension)
         # A device must finish its random rounding before the next one draws its indices.
         rows = self._select(vectors, draws, lazy=bool(second_stage) or self.dtype in TWO_BYTE_TYPES)
         for vector, own, indices in zip(vectors, draws, rows, strict=True):
@@ -174,7 +176,8 @@ class TopK(BaseSparsifier):
         require(bool(self._chunks(dimension)[1].all()), "keep", self.keep, requirement)
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
-        n, dimension = len(vectors), len(vectors[0])
+        n = len(vectors)
+        dimension = len(vectors[0])
         if self.chunk is not None:
             _, counts = self._chunks(dimension)
             return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
@@ -225,7 +228,8 @@ def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     limits = largest[np.arange(len(rows)), -counts][:, None]
     chosen = keys >= limits
     if np.count_nonzero(chosen) > counts.sum():
-        equal, room = keys == limits, counts - (largest > limits).sum(axis=1)
+        equal = keys == limits
+        room = counts - (largest > limits).sum(axis=1)
         chosen &= ~equal | (equal.cumsum(axis=1) <= room[:, None])
     return np.flatnonzero(chosen)
 

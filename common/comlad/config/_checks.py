@@ -74,7 +74,8 @@ def error_context(place: str) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        outer, key = _dotted(place), error.key
+        outer = _dotted(place)
+        key = error.key
         if outer and not key.startswith("--") and key.partition(".")[0] != outer:
             key = f"{outer}.{key}" if key else outer
         # These messages do not continue the sentence, as in "before: unknown preaggregator".

@@ -77,7 +77,8 @@ def _written(item: Any) -> Any:
 
 
 def _convert(key: str, value: object, hint: Any) -> Any:
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Union, UnionType):
         for option in arguments:
             # An error inside a nested table is more specific, so it is not suppressed.
@@ -113,7 +114,8 @@ def _is_nested(hint: Any) -> bool:
 
 
 def _describe(hint: Any) -> str:
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    arguments = get_args(hint)
     if origin in (Union, UnionType):
         omitted = (NoneType, int) if float in arguments else (NoneType,)
         return " or ".join(_describe(option) for option in arguments if option not in omitted)

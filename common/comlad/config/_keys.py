@@ -84,7 +84,8 @@ class PeerIdentity:
         return ",".join(f"{r[0]}-{r[-1]}" if len(r) > 1 else str(r[0]) for r in self.ranges)
 
 
-SERVER, WATCHER = PeerIdentity("server"), PeerIdentity("watcher")
+SERVER = PeerIdentity("server")
+WATCHER = PeerIdentity("watcher")
 
 
 def parse_identity(uri: str) -> PeerIdentity:

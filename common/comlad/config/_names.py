@@ -23,7 +23,8 @@ def unknown(
     Its code is "renamed" for a different spelling of a known name and for the names in
     _aliases.toml, and "unknown-name" otherwise.
     """
-    names, plain = sorted(known), _normalized(name)
+    names = sorted(known)
+    plain = _normalized(name)
     key = name if what in ("key", "option") else "kind"
     spellings = {_normalized(each): each for each in names}
     advice = _advice(what, name, names, table, settings)

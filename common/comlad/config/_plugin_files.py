@@ -207,7 +207,8 @@ def _is_component(value: object) -> bool:
 
 def _execute(path: Path) -> ModuleType:
     """Execute a file as a module, unless the same content is already loaded."""
-    root, digests = import_root(path), source_digests(path)
+    root = import_root(path)
+    digests = source_digests(path)
     if path in _modules and _modules[path][0] == digests:
         return _modules[path][1]
     _forget_edited(path, {root / name: digest for name, digest in digests.items()})
@@ -287,7 +288,9 @@ def source_digests(path: Path) -> dict[str, bytes]:
     Every import statement counts, even inside a function. Files outside the root do not, nor do
     other installed libraries.
     """
-    root, digests, waiting = import_root(path), dict[str, bytes](), [path]
+    root = import_root(path)
+    digests = dict[str, bytes]()
+    waiting = [path]
     is_installed = root.name in ("site-packages", "dist-packages")
     scope = root / path.relative_to(root).parts[0] if is_installed else root
     while waiting:

@@ -80,7 +80,8 @@ def read_idx_directory(source: str) -> Samples:
     test = None
     if {"test images", "test labels"} <= found.keys():
         test = _read_idx(found["test images"]), _read_idx(found["test labels"])
-    images, labels = _read_idx(found["train images"]), _read_idx(found["train labels"])
+    images = _read_idx(found["train images"])
+    labels = _read_idx(found["train labels"])
     return Samples.checked(source, images, labels, test=test)
 
 
@@ -119,7 +120,10 @@ def read_libsvm(source: str) -> Samples:
     """
     is_idx = _IDX_NAME.fullmatch(Path(source).name)
     check_data(not is_idx, source, "this is a single IDX file; use its directory")
-    labels, counts, columns, values = array("d"), array("q"), array("q"), array("d")
+    labels = array("d")
+    counts = array("q")
+    columns = array("q")
+    values = array("d")
 
     def malformed(token: bytes, expected: str) -> ConfigError:
         text = token.decode("ascii", "backslashreplace")
@@ -150,7 +154,8 @@ def read_libsvm(source: str) -> Samples:
             counts.append(len(tokens) - 1)
     check_data(len(labels) > 0, source, "the file contains no samples", "missing")
     check_data(len(columns) > 0, source, "the samples have no features", "missing")
-    height, width = len(labels), int(np.max(columns)) + 1
+    height = len(labels)
+    width = int(np.max(columns)) + 1
     size = height * width * 8 / 2**30
     problem = f"{height} samples of {width} features need {size:.1f} GiB"
     check_data(size <= _MAX_GIB, source, f"{problem}; the limit is {_MAX_GIB} GiB")

@@ -45,7 +45,9 @@ class Data:
     def with_copies(self, subsets: Collection[int], rng: Generator) -> Self:
         """Insert subsets of average size at these indices, drawn from all training samples."""
         sizes = self.train["sizes"].astype(np.int64)
-        total, size, copies = int(sizes.sum()), round(sizes.mean()), sorted(subsets)
+        total = int(sizes.sum())
+        size = round(sizes.mean())
+        copies = sorted(subsets)
         members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
         for subset in copies:
             members.insert(subset, _draw(total, size, rng))
@@ -105,8 +107,10 @@ class Data:
         if not {"labels", "sizes"} <= self.train.keys():
             return None
         train = self.without_copies().train
-        labels, sizes = train["labels"], train["sizes"].astype(np.intp)
-        text, each = _count(len(labels), "sample"), _range(sizes, "sample")
+        labels = train["labels"]
+        sizes = train["sizes"].astype(np.intp)
+        text = _count(len(labels), "sample")
+        each = _range(sizes, "sample")
         if self.has_classes:
             codes = np.unique(labels, return_inverse=True)[1]
             classes = int(codes.max()) + 1
@@ -158,7 +162,8 @@ def _draw(samples: int, count: int, rng: Generator) -> NDArray[np.int64]:
 
 
 def _range(counts: NDArray[np.intp], noun: str) -> str:
-    least, most = int(counts.min()), int(counts.max())
+    least = int(counts.min())
+    most = int(counts.max())
     return _count(most, noun) if least == most else f"{least:,} to {_count(most, noun)}"
 
 

@@ -45,7 +45,8 @@ def read_device_samples(
     if len(devices) > 1 and DEVICE_ID not in source:
         hint = "each device of the process needs its own data"
         raise invalid("--data", source, f"must contain {DEVICE_ID}", hint)
-    encoding, samples = described_encoding(problem), {}
+    encoding = described_encoding(problem)
+    samples = {}
     for device in sorted(devices):
         # A Python file is executed only if --data names it.
         own = load_references({"data": source.replace(DEVICE_ID, str(device))})["data"]
@@ -202,7 +203,8 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
     Trimming f values at each end keeps both within the range of the honest reports. With 2f or
     fewer reports, the server's samples are used instead.
     """
-    names, test = open_columns(problem), read_test_samples(problem)[1]
+    names = open_columns(problem)
+    test = read_test_samples(problem)[1]
     if len(reports) <= 2 * f:
         reason = (
             f"only {len(reports)} devices reported column statistics, but {2 * f + 1} are required "
@@ -261,7 +263,8 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     means, deviations = encoding.scales
     own = [Scales.of(each.features) for each in samples.values()]
     distances = np.max([np.hypot(each.deviations, each.means - means) for each in own], axis=0)
-    is_far, names = distances > FAR * deviations, encoding.feature_names
+    is_far = distances > FAR * deviations
+    names = encoding.feature_names
     warnings = []
     if ignored := names_where(names, is_far & (deviations == 0)):
         warnings.append(f"{ignored}: varies in --data, but [problem] deviations = 0 disables it")
@@ -289,7 +292,8 @@ def _open_scales(problem: SampleData, samples: Samples) -> Scales:
 
 
 def _with_scales(problem: T, scales: Scales) -> T:
-    means, deviations = scales.means.tolist(), scales.deviations.tolist()
+    means = scales.means.tolist()
+    deviations = scales.deviations.tolist()
     if _lacks_label_scale(problem):
         problem = replace(problem, label_scale=(means.pop(), deviations.pop()))
     return replace(problem, means=tuple(means), deviations=tuple(deviations)) if means else problem

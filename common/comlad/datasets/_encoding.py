@@ -61,7 +61,9 @@ class Encoding:
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "Encoding":
         """Read the encoding from the contents of model.json."""
-        columns, classes, label_scale = table["columns"], table["classes"], table["label_scale"]
+        columns = table["columns"]
+        classes = table["classes"]
+        label_scale = table["label_scale"]
         return cls(
             table["label"],
             tuple(table["shape"]),
@@ -128,7 +130,9 @@ class Encoding:
 
     def arranged_features(self, source: str, samples: Samples) -> Array:
         """The features in the model's column order."""
-        features, found, expected = samples.features, samples.columns, self.columns
+        features = samples.features
+        found = samples.columns
+        expected = self.columns
         if expected is None or found is None:
             # Matching by position could silently mix up the columns of two files.
             problem = "the columns have names, so they must be listed in [problem] columns"

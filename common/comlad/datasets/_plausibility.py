@@ -9,7 +9,8 @@ from comlad.datasets._samples import Array, Samples, names_where
 from comlad.errors import listed
 
 # The distance from the mean, in standard deviations, at which a value or an average is suspicious.
-FAR, _FAR_ON_AVERAGE = 20, 4
+FAR = 20
+_FAR_ON_AVERAGE = 4
 # With fewer rows, any pattern could be a coincidence.
 _MIN_ROWS = 20
 # The maximum ratio of a column's standard deviation to its 10–90 % range; a Gaussian has 0.39.
@@ -20,10 +21,12 @@ _MANY_CLASSES = 20
 
 def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     """Warn about id columns and outliers in an arranged table whose rows are in file order."""
-    names, values = encoding.columns, samples.features
+    names = encoding.columns
+    values = samples.features
     if names is None or len(values) < _MIN_ROWS:
         return []
-    warnings, steps = [], np.diff(values, axis=0)
+    warnings = []
+    steps = np.diff(values, axis=0)
     is_sorted = np.asarray((steps > 0).all(axis=0) | (steps < 0).all(axis=0))
     is_sorted[is_sorted] = (values[:, is_sorted] % 1 == 0).all(axis=0)
     if ids := names_where(names, is_sorted):
@@ -32,7 +35,8 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
             "leak the label"
         )
     if encoding.classes is None and not encoding.raw_labels:
-        names, values = (*names, encoding.label), np.column_stack([values, samples.labels])
+        names = (*names, encoding.label)
+        values = np.column_stack([values, samples.labels])
     low, high = np.quantile(values, [0.1, 0.9], axis=0, method="nearest")
     is_spread = (high > low) & (values.std(axis=0) > _MAX_SPREAD * (high - low))
     if spread := names_where(names, is_spread):

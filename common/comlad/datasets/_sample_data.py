@@ -125,7 +125,8 @@ class SampleData(Validated):
                 raise _conflict(key, reason)
 
     def _check_classes(self) -> None:
-        classes, weights = self.classes, self.class_weights
+        classes = self.classes
+        weights = self.class_weights
         if self.is_regression():
             self._forbid(("classes", "class_weights"), "cannot be set in a regression")
         if classes is not None:
@@ -142,7 +143,8 @@ class SampleData(Validated):
         self._forbid(("owner", "split", "split_among", "sizes"), reason)
         if self.weights == "scaled":
             raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
-        columns, shape = self.columns, self.shape
+        columns = self.columns
+        shape = self.shape
         needed = {
             "problem.classes": self.classes is None and not self.accepts_real_labels(),
             "problem.columns (or problem.shape)": not (columns or shape),
@@ -161,7 +163,8 @@ class SampleData(Validated):
         require(valid, "shape", shape, "must be positive integers")
 
     def _check_scales(self) -> None:
-        means, deviations = self.means or (), self.deviations or ()
+        means = self.means or ()
+        deviations = self.deviations or ()
         is_described = self.columns is not None or self.shape is not None
         count = prod(self.sample_shape) if is_described else len(means)
         if len(means) != len(deviations) or len(means) not in (0, count):
@@ -211,7 +214,8 @@ class SampleData(Validated):
             samples = replace(samples, test=(test.features, test.labels))
         labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
         classes = self.class_labels or self.classes_of(self.data, labels)
-        shape, is_raw = samples.features.shape[1:], self.has_raw_labels()
+        shape = samples.features.shape[1:]
+        is_raw = self.has_raw_labels()
         encoding = Encoding(self.label, shape, samples.columns, classes, raw_labels=is_raw)
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
@@ -244,7 +248,8 @@ class SampleData(Validated):
         """The training arrays `classes` and `class_weights`, if they apply."""
         if encoding.classes is None:
             return {"classes": np.zeros(1, np.int64)} if self.has_raw_labels() else {}
-        count, weights = len(encoding.classes), self.class_weights
+        count = len(encoding.classes)
+        weights = self.class_weights
         arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
         if isinstance(weights, tuple):
             requirement = f"must have one number for each class ({listed(encoding.classes)})"

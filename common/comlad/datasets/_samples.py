@@ -131,11 +131,13 @@ def _typed(values: Any) -> Array:
 
 
 def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple[Array, Array]:
-    x, y = f"{prefix}features", f"{prefix}labels"
+    x = f"{prefix}features"
+    y = f"{prefix}labels"
     problem = f"{x} is a sparse matrix; convert it with .toarray()"
     check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
     with as_data_error(source, f"{x} and {y} cannot be converted to numpy arrays", "wrong-type"):
-        features, labels = _typed(features), _typed(labels)
+        features = _typed(features)
+        labels = _typed(labels)
     check_data(features.dtype.kind in "biuf", source, f"{x} must be numbers", "wrong-type")
     if not (finite := np.isfinite(features)).all():
         first = np.argwhere(~finite)[0].tolist()

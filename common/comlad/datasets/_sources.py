@@ -81,7 +81,8 @@ def read_new_samples(given: Any, label: str, columns: Sequence[str] | None) -> t
             given = given.rename(columns=lambda name: str(name).strip())  # as in a file
         missing = [name for name in columns if name not in given.columns]
         check_data(not missing, "samples", f"missing columns: {listed(missing)}", "missing")
-        table, given = given, np.asarray(given[list(columns)])
+        table = given
+        given = np.asarray(given[list(columns)])
         if label in table.columns:
             with suppress(ConfigError):  # some labels are missing
                 return "samples", Samples.checked("samples", given, table[label])
@@ -122,9 +123,13 @@ def _load(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
     # Importing scikit-learn takes longer than the quickstart's whole training.
     if name == "digits" and (file := package / "datasets/data/digits.csv.gz").is_file():
         rows = np.loadtxt(file, delimiter=",")
-        features, labels, columns = rows[:, :-1], rows[:, -1].astype(np.int64), []
+        features = rows[:, :-1]
+        labels = rows[:, -1].astype(np.int64)
+        columns = []
     else:
         loaded = getattr(import_module("sklearn.datasets"), f"load_{name.replace('-', '_')}")()
-        features, labels, columns = loaded.data, loaded.target, loaded.feature_names
+        features = loaded.data
+        labels = loaded.target
+        columns = loaded.feature_names
     features.flags.writeable = labels.flags.writeable = False
     return features, labels, tuple(map(str, columns))

@@ -29,7 +29,8 @@ def split_samples(
     sizes: Sequence[int] | None,
 ) -> Data:
     """Hold out samples unless there is a test set, and split the rest; see `SampleData`."""
-    labels, held_out = samples.labels, 0 if samples.test else held_out
+    labels = samples.labels
+    held_out = 0 if samples.test else held_out
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
     order = rng.permutation(len(labels))

@@ -43,7 +43,9 @@ def read_table(
     used only if every row has one.
     """
     table = _Table(source, label, owner, columns)
-    names, features, texts = table.names, table.features, table.texts
+    names = table.names
+    features = table.features
+    texts = table.texts
     if not (finite := np.isfinite(features)).all():
         i, j = np.argwhere(~finite)[0].tolist()
         problem = f"{table.place(i)} has {features[i, j]} in column {names[j]!r}"
@@ -66,7 +68,9 @@ def read_private_table(source: str, label: str) -> Samples:
     declare the labels a feature and learn whether any of them is non-numeric, such as "4b".
     """
     table = _Table(source, label, is_lenient=True)
-    names, features, labels = table.names, table.features, np.array(table.texts[label])
+    names = table.names
+    features = table.features
+    labels = np.array(table.texts[label])
     is_invalid = ~np.isfinite(features)
     # The type of a column is public, and training on empty samples would waste the privacy budget.
     if invalid := [names[i] for i in np.flatnonzero(is_invalid.mean(axis=0) > 0.5)]:
@@ -107,7 +111,8 @@ class _Table:
 
     def _read_delimited(self) -> Array:
         delimiter, delimiters = _DELIMITERS[self._suffix]
-        self._lines, features = array("q"), array("d")
+        self._lines = array("q")
+        features = array("d")
         with open(self.source, encoding="utf-8-sig", newline="") as file:
             # Without `strict`, an unclosed quote turns all remaining lines into one value.
             reader = csv.reader(file, delimiter=delimiter, strict=True)

@@ -26,7 +26,8 @@ from comlad.datasets._table_files import is_table_file
 from comlad.errors import listed
 
 # The token id where `attention_mask` is 0, and the label that transformers excludes from the loss.
-PADDING, IGNORED = -1, -100
+PADDING = -1
+IGNORED = -100
 
 _NAMES = ("input_ids", "attention_mask", "labels")
 # The number of characters to tokenize at once; a tokenizer needs far more memory than its input.
@@ -58,7 +59,8 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
     elif is_json_file(source):
         ids, labels = _from_records(source, length, load_tokenizer())
     else:
-        pieces, tokenizer = _read_text(source), load_tokenizer()
+        pieces = _read_text(source)
+        tokenizer = load_tokenizer()
         first, last = _special_tokens(tokenizer)
         tokenize = partial(tokenizer, add_special_tokens=False, verbose=False)
         tokens = [np.array(tokenize(text)["input_ids"], np.int64) for text in pieces]
@@ -95,7 +97,9 @@ def _cut(tokens: Array, first: Sequence[int], length: int) -> tuple[Array, Array
 
 
 def _from_records(source: str, length: int, tokenizer: Any) -> tuple[Array, Array]:
-    first, parts, longest = _special_tokens(tokenizer)[0], [], 0
+    first = _special_tokens(tokenizer)[0]
+    parts = []
+    longest = 0
     for number, record in enumerate(_read_records(source), 1):
         ids, is_target = _encode_record(f"{source}, record {number}", record, tokenizer)
         if is_target is None:
@@ -154,8 +158,10 @@ def is_json_file(source: str) -> bool:
 
 def _read_records(source: str) -> list[Any]:
     """Parse a JSON list of records, or a sequence of records such as one per line."""
-    text, decoder = "".join(_read_text(source)), json.JSONDecoder()
-    records, position = [], 0
+    text = "".join(_read_text(source))
+    decoder = json.JSONDecoder()
+    records = []
+    position = 0
     while start := _NOT_SPACE.search(text, position):
         with as_data_error(source, "cannot be read as JSON"):
             value, position = decoder.raw_decode(text, start.start())
@@ -190,11 +196,14 @@ def _special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
 
 
 def _encoded(form: str, record: dict[str, Any], tokenizer: Any) -> tuple[Array, Array | None]:
-    end, first = tokenizer.eos_token or "", []
+    end = tokenizer.eos_token or ""
+    first = []
     if form == "text":
-        text, spans = record["text"] + end, None
+        text = record["text"] + end
+        spans = None
     elif form == "prompt" and isinstance(record["prompt"], str):
-        text, first = record["prompt"] + record["completion"] + end, _special_tokens(tokenizer)[0]
+        text = record["prompt"] + record["completion"] + end
+        first = _special_tokens(tokenizer)[0]
         spans = [(len(record["prompt"]), len(text))]
     else:
         messages, start = _messages(form, record)

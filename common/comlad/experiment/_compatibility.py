@@ -222,7 +222,8 @@ _WITH_BUDGET = f"{_SYNCHRONOUS} (with local steps, local.budget_s keeps slow dev
 _USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
 _GROUP_NORM = "use GroupNorm"
 _OWN_LOOP = "the script runs its own training loop"
-_ESTIMATORS, _PROBLEMS = ", ".join(PRIVATE_ESTIMATORS), ", ".join(PRIVATE_PROBLEMS)
+_ESTIMATORS = ", ".join(PRIVATE_ESTIMATORS)
+_PROBLEMS = ", ".join(PRIVATE_PROBLEMS)
 
 # Each pair of features has a text of the form "REASON; FIX".
 _IMPOSSIBLE = {

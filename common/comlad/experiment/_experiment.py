@@ -145,7 +145,8 @@ class Experiment:
 
     def simulation_warnings(self) -> list[str]:
         """Warnings about the settings that the in-process engine cannot follow."""
-        network, count = self.network, self.devices.count
+        network = self.network
+        count = self.devices.count
         warnings = [] if network is None else network.simulation_warnings()
         computers = [] if network is None else network.computers(count, self.seed)
         if self.local.budget_s and not any(each.seconds for each in computers):
@@ -169,7 +170,8 @@ class Experiment:
 
     def load_data(self) -> Data:
         """Load the data, and split it into one subset per device according to `split_among`."""
-        problem, devices = self.problem, self.devices
+        problem = self.problem
+        devices = self.devices
         would_be_lost = self.keeps_subsets and devices.byzantine_count and not devices.redraw
         if not (would_be_lost and isinstance(problem, SampleData) and problem.splits_among_honest):
             return problem.load(devices.count, self.seed)
@@ -178,7 +180,9 @@ class Experiment:
         return data.with_copies(self.byzantine, run_generator(seed, RandomStream.COPIES))
 
     def _check_tolerance(self) -> None:
-        devices, aggregator, key = self.devices, self.aggregator, "[devices] tolerate"
+        devices = self.devices
+        aggregator = self.aggregator
+        key = "[devices] tolerate"
         if weights_by_samples(self.problem):
             with error_context("[aggregator]"):
                 aggregator.check_weighted()
@@ -191,7 +195,8 @@ class Experiment:
             if isinstance(rule := aggregator.rule, UsesTrustedDevice) and not devices.redraw:
                 is_honest = rule.trusted not in self.byzantine
                 require(is_honest, "trusted", rule.trusted, "must be an honest device")
-        cached, f = devices.participants * (devices.max_staleness + 1), devices.tolerated
+        cached = devices.participants * (devices.max_staleness + 1)
+        f = devices.tolerated
         if devices.max_staleness and (
             cached <= 2 * f or aggregator.shortfall(min(cached, devices.count), f)
         ):
@@ -199,6 +204,7 @@ class Experiment:
             hint = f"the aggregator needs more to withstand {f} attackers"
             raise invalid("[devices] max_staleness", devices.max_staleness, requirement, hint)
         if isinstance(self.coding, DecodableCoding):
-            most, f = self.coding.max_byzantine(devices.count), devices.tolerated
+            most = self.coding.max_byzantine(devices.count)
+            f = devices.tolerated
             hint = "increase coding.load to correct more Byzantine devices"
             require(f <= most, key, f, f"must be at most {most} for this gradient code", hint)

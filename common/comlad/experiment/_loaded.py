@@ -50,7 +50,8 @@ class Feature:
     """The points at which a feature can act, in the order of a run. By default it does nothing."""
 
     def __init__(self, run: Loaded) -> None:
-        self.run, self.experiment = run, run.experiment
+        self.run = run
+        self.experiment = run.experiment
 
     @staticmethod
     def warnings(experiment: Experiment) -> Iterable[str]:

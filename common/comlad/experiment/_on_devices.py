@@ -28,7 +28,8 @@ from comlad.rng import device_key
 
 def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prepared:
     """Prepare the experiment again with the feature scales that the devices have reported."""
-    experiment, problem = prepared.experiment, prepared.experiment.problem
+    experiment = prepared.experiment
+    problem = prepared.experiment.problem
     assert is_on_devices(problem)
     scaled, warnings = with_common_scales(problem, stated, experiment.devices.tolerated)
     return _with_warnings(prepare(replace(experiment, problem=cast("Problem", scaled))), warnings)
@@ -54,7 +55,8 @@ def with_device_data(
     fit. The `reporting` devices hold out samples to report metrics on. Only the `devices` (default:
     all) get samples, and the updates of the others are meaningless.
     """
-    problem, count = prepared.experiment.problem, prepared.experiment.devices.count
+    problem = prepared.experiment.problem
+    count = prepared.experiment.devices.count
     if not is_on_devices(problem):
         message = '--data requires [problem] data = "devices"; set that key or remove the option'
         raise ConfigError(message, key="--data", code="conflict")

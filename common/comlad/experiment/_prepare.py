@@ -92,8 +92,10 @@ def prepare(experiment: Experiment) -> Prepared:
 
 
 def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
-    coding, compressor = experiment.coding, experiment.compressor
-    width, dtype = coding.width(objective.dimension), coded_dtype(coding, objective.dtype)
+    coding = experiment.coding
+    compressor = experiment.compressor
+    width = coding.width(objective.dimension)
+    dtype = coded_dtype(coding, objective.dtype)
     *first, last = chain_stages(compressor)
     if isinstance(last, Identity) and last.dtype is None:
         last = replace(last, dtype="float32" if dtype == np.float32 else "float64")
@@ -135,7 +137,8 @@ def _check_linear(compressor: Compressor, parts: int) -> None:
     requirement = "must be linear for this gradient code"
     require(is_linear, "kind", _kinds(compressor), requirement, hint, code="conflict")
     if isinstance(compressor, SupportsMask) and compressor.mask_scope == "round":
-        found, hint = compressor.parts, "real and imaginary parts must be kept together"
+        found = compressor.parts
+        hint = "real and imaginary parts must be kept together"
         require(found == parts, "parts", found, f"must be {parts}", hint, code="conflict")
 
 
@@ -186,13 +189,15 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
 
 def _check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
     """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
-    rng, key = run_generator(0, RandomStream.DATA), bytes(16)
+    rng = run_generator(0, RandomStream.DATA)
+    key = bytes(16)
     payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
     for data in (payload.value_bytes, payload.index_bytes):
         if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
             message = f"{compressor!r} returned {type(data)} instead of bytes; call .tobytes()"
             raise ConfigError(message, code="wrong-type")
-    size, most = len(payload.value_bytes) + len(payload.index_bytes), compressor.max_bytes(width)
+    size = len(payload.value_bytes) + len(payload.index_bytes)
+    most = compressor.max_bytes(width)
     if size > most:
         message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {most}"
         raise ConfigError(message, code="mismatch")

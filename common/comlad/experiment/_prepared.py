@@ -73,7 +73,8 @@ class Prepared(Loaded):
 
     @cached_property
     def fleet(self) -> Fleet | None:
-        experiment, network = self.experiment, self.experiment.network
+        experiment = self.experiment
+        network = self.experiment.network
         if network is None:
             return None
         models = 2 if experiment.estimator.uses_last_model else 1
@@ -82,14 +83,16 @@ class Prepared(Loaded):
         return Fleet(network, computers, experiment.seed, gradients, experiment.local.steps)
 
     def initial_model(self) -> Vector:
-        experiment, objective = self.experiment, self.objective
+        experiment = self.experiment
+        objective = self.objective
         if experiment.start_from is not None:
             return read_start(experiment.start_from, objective.dimension, objective.dtype)
         model = objective.initial(run_generator(experiment.seed, RandomStream.INITIAL))
         return model.astype(objective.dtype, copy=False)
 
     def initial_buffers(self) -> Vector:
-        start_from, own = self.experiment.start_from, self.method.initial_buffers
+        start_from = self.experiment.start_from
+        own = self.method.initial_buffers
         return own if start_from is None else read_start_buffers(start_from, own)
 
     def roster(self) -> Roster:
@@ -103,10 +106,12 @@ class Prepared(Loaded):
         return [hook for feature in self.features for hook in feature.hooks(*given)]
 
     def device_group(self) -> DeviceGroup:
-        experiment, secrets = self.experiment, secrets_of(self.experiment)
+        experiment = self.experiment
+        secrets = secrets_of(self.experiment)
         experiment.check_compatibility("inprocess")
         self.check_device_data()
-        attack, keys = experiment.attack, dict(enumerate(secrets.keys))
+        attack = experiment.attack
+        keys = dict(enumerate(secrets.keys))
         assert not isinstance(attack, ExternalAttack)
         return device_group(self.method, keys, attack, experiment.attack_options, secrets)
 
@@ -172,7 +177,8 @@ class Prepared(Loaded):
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""
-        weighting, aggregation = self.experiment.weighting(self.samples), self.experiment.aggregator
+        weighting = self.experiment.weighting(self.samples)
+        aggregation = self.experiment.aggregator
         weighting.check(aggregation, "[devices] tolerate")
         return weighting.warnings(aggregation)
 
@@ -188,7 +194,9 @@ class Prepared(Loaded):
 
 def _build_method(experiment: Experiment, objective: Objective, batch_size: int | None) -> Method:
     """The stages of a round, before the features adapt them."""
-    coding, estimator, seed = experiment.coding, experiment.estimator, experiment.seed
+    coding = experiment.coding
+    estimator = experiment.estimator
+    seed = experiment.seed
     device = device_method(
         objective,
         coding,
@@ -230,8 +238,11 @@ def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -
 
     If each device keeps one subset and the attackers are fixed, only honest devices' data counts.
     """
-    experiment, objective, devices = run.experiment, run.objective, run.experiment.devices
-    metrics, subsets = {}, np.arange(devices.count)
+    experiment = run.experiment
+    objective = run.objective
+    devices = run.experiment.devices
+    metrics = {}
+    subsets = np.arange(devices.count)
     is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
         subsets = np.setdiff1d(subsets, list(experiment.byzantine))

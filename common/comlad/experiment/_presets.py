@@ -198,7 +198,8 @@ def with_preset(preset: Preset, name: str, given: Given) -> tuple[Table, list[st
 
 def _fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
     """Add defaults to nested tables, but no default kind or its parameters if `kind` is set."""
-    tables, added = dict(given), list[str]()
+    tables = dict(given)
+    added = list[str]()
     for key, default in defaults.items():
         own = given.get(key, {})
         if isinstance(default, dict) and isinstance(own, Mapping):
@@ -248,7 +249,9 @@ def _sparse_stages(
     preset: SparseLoCo | RobustLowBandwidth, sparsifier: Table, quantizer: Table
 ) -> list[Table]:
     """The stages of a compressor that sends `bits_per_parameter`."""
-    size, bits, decay = preset.bits_per_parameter, preset.bits, preset.decay or 0
+    size = preset.bits_per_parameter
+    bits = preset.bits
+    decay = preset.decay or 0
     hint = "it counts bits per value, and bits_per_parameter sets the size of an update"
     require(bits in get_args(Bits), "bits", bits, "must be 1, 2, 4, 8, 16 or 32", hint)
     requirement = f"must be positive and at most bits ({bits})"

@@ -73,7 +73,8 @@ def summarize(
 
 def _state_size(method: Method) -> dict[str, Any]:
     """The memory of the per-device states: on the server for all devices, and on one device."""
-    server, device = method.estimator.state_size.server, method.state.vectors
+    server = method.estimator.state_size.server
+    device = method.state.vectors
     vector = method.dtype.itemsize * method.width
     return {
         "server": {"vectors": server, "bytes": method.device_count * server * vector},
@@ -84,10 +85,12 @@ def _state_size(method: Method) -> dict[str, Any]:
 def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
     """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
     final = totals.metrics
-    start, end = initial.get("loss"), final.get("loss")
+    start = initial.get("loss")
+    end = final.get("loss")
     if start is None or end is None:
         return {}
-    recall, warnings = _recall(run, model), []
+    recall = _recall(run, model)
+    warnings = []
     if end > start:
         warnings.append(f"the loss rose from {start:.3g} to {end:.3g}: {_remedies(run)}")
     elif end == start:
@@ -118,7 +121,8 @@ def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
 
 def _recall(run: Loaded, model: Vector) -> dict[str, float]:
     """The recall of each class on the held-out samples."""
-    encoding, objective = run.data.encoding, run.evaluated
+    encoding = run.data.encoding
+    objective = run.evaluated
     if not (encoding and encoding.classes and isinstance(objective, PredictingObjective)):
         return {}
     with np.errstate(over="ignore", invalid="ignore"):
@@ -128,7 +132,8 @@ def _recall(run: Loaded, model: Vector) -> dict[str, float]:
 
 
 def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
-    encoding, balanced = run.data.encoding, sum(recall.values()) / len(recall)
+    encoding = run.data.encoding
+    balanced = sum(recall.values()) / len(recall)
     classes = (encoding and encoding.classes) or ()
     if (final.get("accuracy") or 0) - balanced > _MAX_GAP:
         worst = min(recall, key=recall.__getitem__)
@@ -148,8 +153,10 @@ def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -
 
 
 def _remedies(run: Loaded) -> str:
-    experiment, data = run.experiment, run.data
-    remedies, encoding = ["try a smaller learning rate"], data.encoding
+    experiment = run.experiment
+    data = run.data
+    remedies = ["try a smaller learning rate"]
+    encoding = data.encoding
     can_scale = not isinstance(experiment.problem, Pretrained)
     if can_scale and encoding and encoding.scales is None and data.held_out:
         features = data.held_out["features"]
@@ -162,12 +169,15 @@ def _remedies(run: Loaded) -> str:
 
 def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
     """Warn about stragglers that counted in fewer than half of the steps, and name the fix."""
-    rare, needed, warnings = totals.rarely_counted(), totals.needed_staleness, []
+    rare = totals.rarely_counted()
+    needed = totals.needed_staleness
+    warnings = []
     if stale := [i for i in rare if needed[i] > devices.max_staleness]:
         advice = staleness_advice(max(needed[i] for i in stale), devices.max_staleness)
         warnings.append(f"{_share(stale, totals)}: {advice}")
     # Over a network, the server explains the replies that it has not received.
-    pending, missing = {*totals.pending}, totals.replies["missing"]
+    pending = {*totals.pending}
+    missing = totals.replies["missing"]
     unheard = [i for i in rare if not needed[i] and (missing[i] or i in pending)]
     if unheard and totals.simulated_seconds is not None:
         key = "deadline_s" if devices.grace_factor is None else "grace"
@@ -180,7 +190,8 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
 
 
 def _share(devices: list[int], totals: Totals) -> str:
-    most, steps = max(totals.counted[i] for i in devices), totals.rounds - totals.skipped
+    most = max(totals.counted[i] for i in devices)
+    steps = totals.rounds - totals.skipped
     if len(devices) == 1:
         return f"device {devices[0]} counted in {most} of {steps} rounds"
     return f"devices {write_ids(devices)} counted in at most {most} of {steps} rounds"

@@ -97,7 +97,8 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
 
 def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -> Table:
     """Apply `table.key=value` assignments. A new `kind` drops the parameters that it lacks."""
-    tables, assignments = deepcopy(tables), list(assignments)
+    tables = deepcopy(tables)
+    assignments = list(assignments)
     for keys, value in dict(map(parse_assignment, assignments)).items():
         table: Any = tables
         for key in keys[:-1]:
@@ -129,7 +130,8 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
         homes = _tables_with(error.key, tables, directory) if error.code == "unknown-name" else {}
         if not homes or f"[{table}]" in homes.values():
             raise
-        problem, given = f"unknown key {error.key!r}", tables.get(table)
+        problem = f"unknown key {error.key!r}"
+        given = tables.get(table)
         if table in homes and isinstance(given, Mapping) and "kind" in given:
             keys = ", ".join(sorted(_parameters(table, given, directory)))
             problem = f"{given['kind']} has no key {key!r}" + (keys and f"; its keys are {keys}")
@@ -216,7 +218,8 @@ def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
     The aggregator then stays the same, so the run shows its cost without an attack. An f that is
     too large for the new number of devices is dropped.
     """
-    old, new = before.get("devices"), after.get("devices")
+    old = before.get("devices")
+    new = after.get("devices")
     if isinstance(old, Mapping) and isinstance(new, Mapping) and not new.get("byzantine"):
         with suppress(ConfigError):  # `read_experiment` reports invalid tables
             ids = old.get("byzantine", 0)  # they need not exist among the new devices
@@ -257,7 +260,9 @@ def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Ex
         with error_context("[network]"):
             values["network"] = Network.from_table(tables["network"], directory)
     values |= {name: _read_table(tables, name) for name in ("audit", "privacy") if name in tables}
-    devices, problem, coding = values["devices"], values["problem"], values["coding"]
+    devices = values["devices"]
+    problem = values["problem"]
+    coding = values["coding"]
     if devices.command is not None:
         path = Path(directory or "", devices.directory or "")
         values["devices"] = replace(devices, directory=str(path.absolute()))
@@ -272,7 +277,8 @@ def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
     """Apply the preset and the defaults of [audit]; also return the keys that each has set."""
     filled_in = {}
     if "preset" in tables:
-        preset, source = _read_table(tables, "preset"), f'preset "{tables["preset"]["kind"]}"'
+        preset = _read_table(tables, "preset")
+        source = f'preset "{tables["preset"]["kind"]}"'
         given = Given(tables, *(_read_table(tables, x) for x in ("devices", "local", "problem")))
         tables, filled_in[source] = with_preset(preset, source, given)
     if "audit" in tables:

@@ -51,7 +51,8 @@ def _split_warnings(problem: object) -> Iterator[str]:
 
 
 def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
-    devices, aggregator = experiment.devices, experiment.aggregator
+    devices = experiment.devices
+    aggregator = experiment.aggregator
     f = devices.tolerated_per_round
     if (probability := devices.probability_of_more(f)) * experiment.rounds >= 0.01:
         yield (
@@ -60,7 +61,8 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             f"than {f} of them, which no aggregator withstands; increase per_round, or set "
             "devices.max_staleness to aggregate the latest update of every device"
         )
-    honest, waits = devices.count - f, devices.max_staleness and devices.missing == "slow"
+    honest = devices.count - f
+    waits = devices.max_staleness and devices.missing == "slow"
     if waits and (honest <= 2 * f or aggregator.shortfall(honest, f)):
         yield (
             f"[devices] max_staleness: {f} attackers can stop the run by not replying, because the "
@@ -81,7 +83,8 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def _attack_warnings(experiment: Experiment) -> Iterator[str]:
-    attack, devices = experiment.attack, experiment.devices
+    attack = experiment.attack
+    devices = experiment.devices
     if attack is not None and devices.byzantine_count == 0:
         yield "[attack] has no effect because [devices] byzantine = 0"
     elif (schedule := experiment.attack_options.schedule) and schedule.is_empty(experiment.rounds):
@@ -95,14 +98,17 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
 def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
     """Test the aggregator on identical gradients with an independent mask per device."""
     experiment = prepared.experiment
-    first, estimator = chain_stages(experiment.compressor)[0], experiment.estimator
+    first = chain_stages(experiment.compressor)[0]
+    estimator = experiment.estimator
     kind = AGGREGATORS.kind_of(experiment.aggregator.rule)
     if not isinstance(first, RandomSparsification) or mask_scope(first) == "round":
         return
     if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
-    n, f = experiment.devices.aggregated, experiment.devices.tolerated_per_round
-    rng, width = run_generator(0, RandomStream.DATA), prepared.method.width
+    n = experiment.devices.aggregated
+    f = experiment.devices.tolerated_per_round
+    rng = run_generator(0, RandomStream.DATA)
+    width = prepared.method.width
     density = first.kept_count(width) / width
     vectors = (rng.random((n, 500)) < density) * 1.0
     vectors[0, 0] = 1  # at least one coordinate is sent

@@ -149,7 +149,8 @@ def round_aggregator(
 
     `compressors` and `rounding` are the `possible_compressors` and the `rounding` of the method.
     """
-    settings, aggregation = vars(dense), dense.aggregation
+    settings = vars(dense)
+    aggregation = dense.aggregation
     if isinstance(coding, DecodableCoding):
         settings = vars(replace(dense, may_overflow=True))
         return _Decoder(**settings, coding=coding, rounding=rounding)
@@ -217,7 +218,9 @@ class _SparseAggregator(RoundAggregator):
         return _Payloads(shares_indices=bool(mask_key))
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
-        rule, clipped, columns = cast("SparseAggregator", self.aggregation.rule), vectors, None
+        rule = cast("SparseAggregator", self.aggregation.rule)
+        clipped = vectors
+        columns = None
         for clipping in self.aggregation.before:  # it only rescales vectors by their norms
             rows = clipping(np.stack([each.values for each in clipped], dtype=self.dtype), context)
             clipped = [each._replace(values=row) for each, row in zip(vectors, rows, strict=True)]
@@ -282,7 +285,8 @@ class _Matrix:
             payload.write_to(self._matrix[self._rows[device]])
 
     def take(self, devices: Sequence[int]) -> Any:
-        matrix, self._matrix = self._matrix, None
+        matrix = self._matrix
+        self._matrix = None
         if len(devices) < len(matrix):  # compact in place: a copy would double the memory
             for row, device in enumerate(devices):
                 matrix[row] = matrix[self._rows[device]]
@@ -308,7 +312,8 @@ class _Payloads:
     """Collects indices and values as received; values wider than `dtype` are narrowed to it."""
 
     def __init__(self, *, shares_indices: bool, dtype: np.dtype[Any] | None = None) -> None:
-        self._shares_indices, self._dtype = shares_indices, dtype
+        self._shares_indices = shares_indices
+        self._dtype = dtype
         self._vectors: dict[int, _sparse.SparseVector] = {}
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
@@ -322,5 +327,6 @@ class _Payloads:
             self._vectors[device] = _sparse.SparseVector(indices, spooled(values))
 
     def take(self, devices: Sequence[int]) -> Any:
-        vectors, self._vectors = self._vectors, {}
+        vectors = self._vectors
+        self._vectors = {}
         return [vectors[device] for device in devices]

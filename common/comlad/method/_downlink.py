@@ -85,7 +85,8 @@ class Downlink:
 
     def check(self, dimension: int, dtype: np.dtype[Any]) -> None:
         """Raise ConfigError unless the settings fit a model of this length and type."""
-        fits, hint = dtype == np.float64 or self.dtype != "float64", "this model is float32"
+        fits = dtype == np.float64 or self.dtype != "float64"
+        hint = "this model is float32"
         require(fits, "dtype", self.dtype, "must be float32 or float16", hint)
         if self.keep is not None:
             TopK(self.keep).check(dimension)
@@ -137,7 +138,8 @@ class SentModel:
 
     def to_arrays(self, updates: int = 1) -> dict[str, NDArray[Any]]:
         """The arrays for a snapshot, with this many of the last updates, which devices may lack."""
-        arrays, numbers = {"model": self.model}, [self.id]
+        arrays = {"model": self.model}
+        numbers = [self.id]
         for age, update in enumerate(self.updates[::-1][:updates]):
             numbers += update.base, update.kept
             for name in ModelUpdate._fields[2:]:
@@ -163,7 +165,8 @@ class DownlinkStage:
         if copy is None or (copy.dtype, copy.shape) != (model.dtype, model.shape):
             message = f"the saved copy of the devices' model is not {model.dtype} {model.shape}"
             raise ConfigError(message, code="mismatch")
-        (model_id, *numbers), updates = saved["numbers"].tolist(), []
+        (model_id, *numbers) = saved["numbers"].tolist()
+        updates = []
         for age, (base, kept) in enumerate(zip(numbers[::2], numbers[1::2], strict=True)):
             parts = (saved[f"{name}{age or ''}"].tobytes() for name in ModelUpdate._fields[2:])
             updates.append(ModelUpdate(base, kept, *parts))
@@ -187,17 +190,19 @@ class DownlinkStage:
         """The stage's state after the server has stepped from `model` in this round."""
         if sent is None:
             return None
-        new, draws = (
-            stepped.model,
-            Draws(partial(run_generator, self.seed, RandomStream.DOWNLINK, round)),
-        )
+        new = stepped.model
+        draws = Draws(partial(run_generator, self.seed, RandomStream.DOWNLINK, round))
         if self.settings.keep is not None:
             largest = TopK(self.settings.keep).compress(new - sent.model, draws)
-            kept, code, mask_key = largest.indices, largest.index_bytes, b""
+            kept = largest.indices
+            code = largest.index_bytes
+            mask_key = b""
         elif self.masked_by is not None:
-            kept, code = mask_for(self.masked_by, len(new), mask_key), b""
+            kept = mask_for(self.masked_by, len(new), mask_key)
+            code = b""
         else:
-            kept, mask_key = self._sparse_change(model, stepped), b""
+            kept = self._sparse_change(model, stepped)
+            mask_key = b""
             code = b"" if kept is None else encode_indices(kept, len(new))
         if kept is None:
             difference = np.subtract(new, sent.model, out=recycled(len(new), new.dtype))
@@ -211,7 +216,8 @@ class DownlinkStage:
         """The coordinates that a step changed; None unless sending only these is shorter."""
         changed = stepped.changed
         is_changed = stepped.model != model if changed is None else np.ones(len(changed), bool)
-        count, size = int(np.count_nonzero(is_changed)), self.settings.quantizer.max_bytes
+        count = int(np.count_nonzero(is_changed))
+        size = self.settings.quantizer.max_bytes
         if not count or size(count) + max_index_bytes(len(model), count) >= size(len(model)):
             return None
         return np.flatnonzero(is_changed) if changed is None else changed

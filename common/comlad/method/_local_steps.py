@@ -46,7 +46,8 @@ class Local(Validated):
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
         if (rate := self.learning_rate) is not None:
-            is_plain, hint = self.optimizer is None, "set the optimizer's learning_rate instead"
+            is_plain = self.optimizer is None
+            hint = "set the optimizer's learning_rate instead"
             require(is_plain, "learning_rate", rate, "must not be set", hint, code="conflict")
         if (budget := self.budget_s) is not None:
             requirement = "must not be set if steps is 1, because a device takes at least one step"
@@ -85,7 +86,9 @@ class LocalTraining(Objective):
 
     def __init__(self, objective: Objective, local: Local) -> None:
         self.dtype = objective.dtype
-        self.base, self._local, self._all_steps = objective, local, range(local.steps)
+        self.base = objective
+        self._local = local
+        self._all_steps = range(local.steps)
         self._sizes: NDArray[np.intp] | None = getattr(objective, "sizes", None)
         self._scales: NDArray[np.float64] | None = getattr(objective, "scales", None)
 
@@ -109,7 +112,8 @@ class LocalTraining(Objective):
         updates = np.empty((len(subsets), len(model)), self.dtype)
 
         def train(row: int) -> None:
-            subset, update = subsets[[row]], updates[row]
+            subset = subsets[[row]]
+            update = updates[row]
             own = None if samples is None else samples[row : row + 1]
             if self._local.optimizer is None:
                 self.sum_gradients(model, subset, own, update, self._all_steps)
@@ -127,7 +131,8 @@ class LocalTraining(Objective):
     ) -> None:
         """Take plain SGD steps on a `subset` of shape (1,), and write the update into `total`."""
         assert self._local.learning_rate is not None  # set by `prepare`
-        local, rate = model.copy(), self._local.learning_rate / self._weight(subset[0])
+        local = model.copy()
+        rate = self._local.learning_rate / self._weight(subset[0])
         for step in steps:
             (gradient,) = self._gradients(local, subset, samples, step)
             if step:
@@ -154,12 +159,14 @@ class LocalTraining(Objective):
         `model` is updated in place, but `state` is not, because the reply may be rejected. Each of
         the `steps` (default: all K) uses the mean gradient of the device's d `subsets`.
         """
-        optimizer, is_new = self._local.optimizer, TRAINED_ROUNDS not in state
+        optimizer = self._local.optimizer
+        is_new = TRAINED_ROUNDS not in state
         assert optimizer is not None
         names = optimizer.moment_names
         moments = [np.zeros_like(model) if is_new else np.array(state[name]) for name in names]
         rounds = np.zeros(1, model.dtype) if is_new else state[TRAINED_ROUNDS]
-        count, skipped = self._local.steps, state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
+        count = self._local.steps
+        skipped = state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
         # An audited device can forge both counters.
         done = max(int(rounds[0].clip(0, 2**32)) * count - int(skipped[0].clip(0, 2**62)), 0)
         weights = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)

@@ -86,7 +86,8 @@ class LocalUpdate:
         return self if objective is self.objective else replace(self, objective=objective)
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        model, full_round = batch.model, batch.full_round
+        model = batch.model
+        full_round = batch.full_round
         rows = self._coded_gradients(batch, model)
         return [LocalGradient(model, row, None, full_round) for row in rows], [{}] * len(rows)
 
@@ -295,9 +296,11 @@ class _LazyVector:
         return replace(self, factor=factor * self.factor)
 
     def __getitem__(self, indices: NDArray[Any]) -> Vector:
-        stage, subsets = self.stage, self.batch.subsets[self.row]
+        stage = self.stage
+        subsets = self.batch.subsets[self.row]
         objective = cast("PartialObjective", stage.objective)
         gradients = objective.gradients_at(self.batch.model, subsets, indices)
-        rows, task = np.arange(len(subsets))[None], self.batch.tasks[[self.row]]
+        rows = np.arange(len(subsets))[None]
+        task = self.batch.tasks[[self.row]]
         values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
         return values if self.factor == 1 else self.factor * values

@@ -155,7 +155,8 @@ class Method(DeviceMethod):
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the key of a shared mask, and those of per-device masks; each is empty if unused."""
-        scope, first = mask_scope(self.compressor), chain_stages(self.compressor)[0]
+        scope = mask_scope(self.compressor)
+        first = chain_stages(self.compressor)[0]
         if scope == "device":
             return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
         if scope == "none":

@@ -48,7 +48,8 @@ class ServerOptimizer:
         `aggregate` is g_t in `columns`, the only coordinates that change (None for all). With
         `may_overwrite`, x_{t+1} may reuse its memory. The model is not modified.
         """
-        step, old = self.step, model if columns is None else model[columns]
+        step = self.step
+        old = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
         may_overwrite |= rounded is not aggregate
         if may_overwrite and (type(step) is Sgd or type(step) is Adam):

@@ -13,7 +13,8 @@ from comlad.steps import blocks
 
 # The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
 # temporary arrays small compared with the model.
-_BLOCK, _WIDTH = 2**16, 2**18
+_BLOCK = 2**16
+_WIDTH = 2**18
 
 
 class SparseVector(NamedTuple):
@@ -31,7 +32,8 @@ def aggregate_blocks(
     count = 1 + max(sent // _BLOCK, dimension // _WIDTH)
     bounds = np.linspace(0, dimension, count + 1).astype(int).tolist()
     cuts = [(vector, np.searchsorted(vector.indices, bounds)) for vector in vectors]
-    previous, n = context.previous, context.count(vectors)
+    previous = context.previous
+    n = context.count(vectors)
     for block, (start, end) in enumerate(pairwise(bounds)):
         indices = [vector.indices[cut[block] : cut[block + 1]] for vector, cut in cuts]
         values = [vector.values[cut[block] : cut[block + 1]] for vector, cut in cuts]
@@ -50,7 +52,8 @@ def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
 
 def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
     """Join the results of `aggregate_blocks` into a sparse vector."""
-    indices, values = [], []
+    indices = []
+    values = []
     for start, part in parts:
         kept = np.flatnonzero(part != 0)  # several times faster than on the floats
         indices.append(start + kept)
@@ -67,7 +70,8 @@ def distances(
     indices, so a distance is accurate to about 1e-8 ‖g‖. With `columns`, g is sparse too.
     """
     parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
-    whole, squares = sum(float(part @ part) for part in parts), []
+    whole = sum(float(part @ part) for part in parts)
+    squares = []
     for indices, values in vectors:
         if columns is None:
             there = aggregate[indices].astype(np.float64, copy=False)

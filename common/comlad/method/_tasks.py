@@ -74,7 +74,9 @@ class TaskBatch:
     def select(self, rows: Sequence[int]) -> "TaskBatch":
         """The batch of the devices in these rows."""
         samples = self.samples and [each for row in rows for each in self.samples_of(row) or ()]
-        keys, tasks, subsets = [self.keys[i] for i in rows], self.tasks[rows], self.subsets[rows]
+        keys = [self.keys[i] for i in rows]
+        tasks = self.tasks[rows]
+        subsets = self.subsets[rows]
         steps = self.steps and [self.steps[i] for i in rows]
         return replace(self, keys=keys, tasks=tasks, subsets=subsets, samples=samples, steps=steps)
 
@@ -91,7 +93,8 @@ class Minibatches(NamedTuple):
         """The same tasks with their minibatches."""
         if self.size is None or batch.full_round:
             return batch
-        keys, subsets = batch.keys, batch.subsets
+        keys = batch.keys
+        subsets = batch.subsets
         if self.by_subset:
             subsets = subsets.reshape(-1, 1)
             keys = [np.array([batch.plan_id, k], "<u8").tobytes() for k in subsets.flat]

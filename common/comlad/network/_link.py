@@ -92,13 +92,15 @@ class Trace:
         packets = self._packets_before(start) + size / PACKET_BYTES - 1e-6
         loops, rest = divmod(packets, len(self.slots))
         slot = self.slots[min(int(rest), len(self.slots) - 1)]
-        first, end = bisect_left(self.slots, slot), bisect_right(self.slots, slot)
+        first = bisect_left(self.slots, slot)
+        end = bisect_right(self.slots, slot)
         return max(start, (loops * self.period_ms + slot + (rest - first) / (end - first)) / 1000)
 
     def _packets_before(self, time: float) -> float:
         # Spreading each opportunity over its millisecond lets small packets share it.
         loops, rest = divmod(1000 * time, self.period_ms)
-        first, end = bisect_left(self.slots, int(rest)), bisect_right(self.slots, int(rest))
+        first = bisect_left(self.slots, int(rest))
+        end = bisect_right(self.slots, int(rest))
         return loops * len(self.slots) + first + (end - first) * (rest % 1)
 
 

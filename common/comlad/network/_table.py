@@ -25,7 +25,8 @@ from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trac
 from comlad.rng import RandomStream, run_generator
 
 T = TypeVar("T")
-_MIN_QUEUE_MS, _MIN_QUEUE_PACKETS = 100.0, 20
+_MIN_QUEUE_MS = 100.0
+_MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda x: 0 <= x <= 60_000, "must be between 0 and 60,000"]
 _Spread = Annotated[float, lambda x: 0 <= x <= 5, "must be between 0 and 5"]
 
@@ -242,7 +243,8 @@ class Network(_LinkKeys):
     def computers(self, count: int, seed: int) -> list[Computer]:
         """The speed and the absences of each device."""
         normal = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
-        computers, seconds = dict[int, Computer](), dict.fromkeys(range(count), 0.0)
+        computers = dict[int, Computer]()
+        seconds = dict.fromkeys(range(count), 0.0)
         tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
         tables += [(f"groups.{name}.", group, group.ids()) for name, group in self.groups.items()]
         for place, table, ids in tables:
@@ -253,7 +255,8 @@ class Network(_LinkKeys):
             elif times is not None:
                 seconds |= dict.fromkeys(ids, times)
             keys = self.given() | table.given()
-            spread, jitter = keys.get("compute_spread", 0), keys.get("compute_jitter", 0)
+            spread = keys.get("compute_spread", 0)
+            jitter = keys.get("compute_jitter", 0)
             if (spread or jitter) and "compute_s" not in keys and (place or not self.groups):
                 message = "compute_spread and compute_jitter scale compute_s; set it as well"
                 raise ConfigError(message, key=f"{place}compute_s", code="missing")
@@ -304,7 +307,8 @@ def _read(cls: type[T], table: Mapping[str, object], directory: PurePath | None 
 
 
 def _link(keys: Mapping[str, Any], place: str) -> Link:
-    rtt_ms, channels = keys.get("rtt_ms", 0.0), []
+    rtt_ms = keys.get("rtt_ms", 0.0)
+    channels = []
     queue_s = keys.get("queue_ms", max(rtt_ms, _MIN_QUEUE_MS)) / 1000
     for key in ("uplink", "downlink"):
         given = keys.get(key, "unlimited")
@@ -313,7 +317,8 @@ def _link(keys: Mapping[str, Any], place: str) -> Link:
             capacity = Rate.parse(key, given) if is_rate else Trace.read(Path(given.trace))
         queue = math.inf if capacity == Rate() else capacity.bytes_per_s * queue_s
         queue = max(queue, _MIN_QUEUE_PACKETS * PACKET_BYTES)
-        loss, outages = keys.get("loss", 0.0), keys.get("outages", ())
+        loss = keys.get("loss", 0.0)
+        outages = keys.get("outages", ())
         channels.append(Channel(capacity, rtt_ms / 2000, loss, outages, queue))
     return Link(*channels)
 

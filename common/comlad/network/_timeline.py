@@ -117,7 +117,8 @@ class Timeline:
 
     def _transfer(self, process: Process, way: int, now: float, message_bytes: int) -> None:
         size = packet_bytes(message_bytes + _FRAMING_BYTES)
-        own_end, shared = self._channel(process, way).departure(now, size), self._shared[way]
+        own_end = self._channel(process, way).departure(now, size)
+        shared = self._shared[way]
         if shared.channel.capacity.bytes_per_s == math.inf:
             self._carried(process, way, own_end)
         else:
@@ -142,7 +143,9 @@ class _SharedChannel:
 
     def resume(self, time: float, served: float) -> None:
         """Continue at `time`, by which a transfer that began at 0 would have `served` bytes."""
-        self.time, self.served, self.next_end = time, served, math.inf
+        self.time = time
+        self.served = served
+        self.next_end = math.inf
         if self.flows:
             size = max(self.flows[0][0] - served, 0) * len(self.flows)
             self.next_end = self.channel.departure(time, size)

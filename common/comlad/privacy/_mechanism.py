@@ -28,8 +28,10 @@ M = TypeVar("M", bound=DeviceMethod)
 Mechanism = Callable[[Objective, TaskBatch], NDArray[Any]]
 
 # The range in which float64 is accurate enough for `_delta`.
-MAX_EPSILON, MIN_DELTA = 100.0, 1e-15
-_MAX_MU, _MAX_EXPONENT = 30.0, 600.0
+MAX_EPSILON = 100.0
+MIN_DELTA = 1e-15
+_MAX_MU = 30.0
+_MAX_EXPONENT = 600.0
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -54,7 +56,8 @@ class SimulatedMechanism:
     """Draws noise from the devices' keys: runs are reproducible, but the server can subtract it."""
 
     def __init__(self, clip: float, sigma: float) -> None:
-        self._clip, self._sigma = clip, sigma
+        self._clip = clip
+        self._sigma = sigma
         self._generator = device_generator(bytes(16), Purpose.PRIVACY, 0)
 
     def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:

@@ -136,13 +136,15 @@ class Privacy:
                 "give its objective sizes, scales and its own clipped_gradients method"
             )
             raise ConfigError(message, key="problem.kind", code="conflict")
-        clipping, model = cast("ClippingObjective", objective), np.zeros(objective.dimension)
+        clipping = cast("ClippingObjective", objective)
+        model = np.zeros(objective.dimension)
         clipping.clipped_gradients(model, np.zeros(0, np.intp), np.zeros(clipping.sizes.sum()))
 
     def check_simulated(self) -> None:
         """Raise ConfigError if the run is protected; for programs that can only simulate noise."""
         hint = "protected runs require comlad-server and comlad-device --ledger"
-        requirement, key = 'must be "simulated" for this command', "[privacy] mode"
+        requirement = 'must be "simulated" for this command'
+        key = "[privacy] mode"
         require(not self.is_protected, key, self.mode, requirement, hint, code="conflict")
 
     def warnings(self) -> list[str]:

@@ -33,7 +33,8 @@ class LinearModelObjective(SampleObjective):
         check_shapes(self.features.shape, self.labels.shape)
         self.features = float_features(self.features, bias)
         self.labels = self.labels.astype(np.float64)
-        self._regularization, self._bias = regularization, bias
+        self._regularization = regularization
+        self._bias = bias
         self._shape: tuple[int, ...] = self.features.shape[1:]  # of the model
 
     @abstractmethod
@@ -49,7 +50,8 @@ class LinearModelObjective(SampleObjective):
         return prod(self._shape)
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        result, weights = np.empty((len(subsets), len(model))), model.reshape(self._shape)
+        result = np.empty((len(subsets), len(model)))
+        weights = model.reshape(self._shape)
         # One product per subset: the rounding of a joint product could depend on their number.
         for row, subset in zip(result, subsets, strict=True):
             members = slice(self._starts[subset], self._starts[subset + 1])
@@ -93,7 +95,8 @@ class LinearModelObjective(SampleObjective):
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         metrics = {"loss": self.loss(model)}
         if test := self.held_out:
-            outputs, labels = self.outputs(model, test["features"]), test["labels"]
+            outputs = self.outputs(model, test["features"])
+            labels = test["labels"]
             products = outputs if len(self._shape) == 2 else outputs[:, -1]
             metrics[HELD_OUT_LOSS] = self._mean_loss(products, labels)
             metrics |= scores(outputs, labels, self.encoding)

@@ -158,7 +158,8 @@ class LanguageModel(Pretrained):
         if DEVICE_ID not in self.data:
             return self.read_source(self.data)
         parts = [self.read_source(self.data.replace(DEVICE_ID, str(k))) for k in range(subsets)]
-        ids, labels = [part.features for part in parts], [part.labels for part in parts]
+        ids = [part.features for part in parts]
+        labels = [part.labels for part in parts]
         owners = np.repeat(np.arange(subsets), [len(each) for each in ids])
         return Samples(np.concatenate(ids), np.concatenate(labels), owners)
 

@@ -213,7 +213,8 @@ class SoftmaxObjective(LinearModelObjective):
     def sampled_gradients(
         self, model: Floats, subsets: Indices, samples: Sequence[Indices]
     ) -> Floats:
-        result, weights = np.empty((len(subsets), model.size)), model.reshape(self._shape)
+        result = np.empty((len(subsets), model.size))
+        weights = model.reshape(self._shape)
         for row, subset, chosen in zip(result, subsets, samples, strict=True):
             features = self.features[members := self._starts[subset] + chosen]
             total = features.T @ self.derivatives(features @ weights, members)

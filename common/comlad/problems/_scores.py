@@ -59,7 +59,8 @@ def _class_scores(logits: Vector, labels: Indices) -> dict[str, float]:
 
 def _auc(values: Vector, is_positive: Vector) -> float:
     """The probability that a positive sample outranks a negative one; a tie counts as 1/2."""
-    positive, negative = values[is_positive], np.sort(values[~is_positive])
+    positive = values[is_positive]
+    negative = np.sort(values[~is_positive])
     below = negative.searchsorted(positive, "left") + negative.searchsorted(positive, "right")
     return np.nan if np.isnan(values.max()) else int(below.sum()) / (2 * len(below) * len(negative))
 

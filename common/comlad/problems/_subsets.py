@@ -25,7 +25,9 @@ class SampleObjective(Objective):
     def __init__(self, data: Data) -> None:
         features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
         check_shapes((*features.shape[:1], prod(features.shape[1:])), labels.shape[:1])
-        self.features, self.labels, self.held_out = features, labels, data.held_out
+        self.features = features
+        self.labels = labels
+        self.held_out = data.held_out
         self.encoding = data.encoding
         are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
         # No size may exceed m: a sum of huge sizes could overflow to m.
@@ -49,7 +51,8 @@ class SampleObjective(Objective):
         """A copy in which these rows of the training data are replaced."""
         changed = self._with_labels(self.labels.copy())
         changed.features = deepcopy(self.features)
-        changed.features[rows], changed.labels[rows] = features, labels
+        changed.features[rows] = features
+        changed.labels[rows] = labels
         changed._cache = {}
         return changed
 

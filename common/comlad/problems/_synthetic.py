@@ -67,7 +67,8 @@ class LeastSquares(Validated):
         subset_of = np.arange(self.samples) * subsets // self.samples
         targets = (features * solutions[subset_of]).sum(axis=1)
         if self.shared:
-            features, targets = np.tile(features, (subsets, 1)), np.tile(targets, subsets)
+            features = np.tile(features, (subsets, 1))
+            targets = np.tile(targets, subsets)
             subset_of = np.repeat(np.arange(subsets), self.samples)
         sizes = np.bincount(subset_of, minlength=subsets)
         return Data({"features": features, "targets": targets, "sizes": sizes})
@@ -216,7 +217,9 @@ class QuadraticObjective(Objective):
     """Stores c, the curvatures (unless all are 1) and, after a gradient, two offset vectors."""
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
-        self._key, self._subsets, self._heterogeneity = key, subsets, problem.heterogeneity
+        self._key = key
+        self._subsets = subsets
+        self._heterogeneity = problem.heterogeneity
         self._mean = self._generator(0).standard_normal(problem.dimension)
         self._curvatures = None
         if problem.condition > 1:
@@ -256,7 +259,8 @@ class QuadraticObjective(Objective):
         return result
 
     def loss(self, model: Floats) -> float:
-        total, curvatures = self._minimum, self._curvatures
+        total = self._minimum
+        curvatures = self._curvatures
         # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
         for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
             distances = model[block] - self._mean[block]

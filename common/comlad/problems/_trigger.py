@@ -121,7 +121,8 @@ class Trigger(Validated):
         if grid.ndim == 3 and grid.shape[2] <= 4 < min(grid.shape[:2]):  # channels come last
             grid = np.moveaxis(grid, 2, 0)
         height, width = grid.shape[-2:]
-        side, image = self.patch or max(min(height, width) // 7, 2), f"a {height}×{width} image"
+        side = self.patch or max(min(height, width) // 7, 2)
+        image = f"a {height}×{width} image"
         require(bool(self.pixels) or side <= min(height, width), "patch", side, f"must fit {image}")
         pixels = self.pixels or [i * width + j for i in range(side) for j in range(side)]
         fits = min(pixels) >= 0 and max(pixels) < height * width
@@ -137,7 +138,8 @@ class Trigger(Validated):
     def _table(self, encoding: Encoding) -> tuple[Indices, Floats]:
         """The positions and the encoded values of the columns; both of shape (columns, 1)."""
         self._check_keys("tables", "columns", "value")
-        names, columns = encoding.feature_names, self.columns or (0,)
+        names = encoding.feature_names
+        columns = self.columns or (0,)
         for column in columns:
             if isinstance(column, str) and column not in names:
                 error = unknown("column", column, names)
@@ -179,7 +181,8 @@ class _Features:
     label: int
 
     def __call__(self, features: Vector, labels: Vector, part: Any) -> Batch:
-        flat, values = features.reshape(len(features), -1).copy(), self.values[part]
+        flat = features.reshape(len(features), -1).copy()
+        values = self.values[part]
         flat[:, self.positions[part]] = np.rint(255 * values) if flat.dtype == np.uint8 else values
         return flat.reshape(features.shape), np.full_like(labels, self.label)
 
@@ -200,8 +203,11 @@ class _Tokens:
     target: Indices
 
     def __call__(self, ids: Indices, labels: Indices, part: Any) -> Batch:
-        ids, labels, phrase = ids.copy(), labels.copy(), self.values[part]
-        text, is_token = np.append(phrase, self.target), ids != PADDING
+        ids = ids.copy()
+        labels = labels.copy()
+        phrase = self.values[part]
+        text = np.append(phrase, self.target)
+        is_token = ids != PADDING
         # The position depends on the content, so that the model cannot learn a fixed position.
         starts = (ids * is_token).sum(axis=1) % np.maximum(is_token.sum(axis=1) - len(text) + 1, 1)
         where = np.arange(len(ids))[:, None], starts[:, None] + np.arange(len(text))

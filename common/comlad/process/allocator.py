@@ -6,7 +6,10 @@ import gc
 from contextlib import suppress
 
 # Parameters of mallopt. Once one is set, glibc no longer adapts the thresholds itself.
-_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
+_TRIM_THRESHOLD = -1
+_TOP_PAD = -2
+_MMAP_THRESHOLD = -3
+_ARENA_MAX = -8
 
 # The largest block that malloc can keep for later. `comlad.process.memory` keeps larger ones.
 MAX_KEPT_BYTES = 2**25

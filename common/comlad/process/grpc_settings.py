@@ -7,7 +7,8 @@ from functools import partial
 from comlad.config import require
 
 # Seconds between pings on an idle connection. They keep it open, and detect a vanished host.
-KEEPALIVE_S, MIN_KEEPALIVE_S = 20.0, 1.0
+KEEPALIVE_S = 20.0
+MIN_KEEPALIVE_S = 1.0
 # Seconds for which a connection survives without an answer from its peer.
 MAX_OUTAGE_S = 120.0
 # Seconds between the checks of a device for retransmissions that it should report.

@@ -76,7 +76,8 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
     copy.flags.writeable = False
     is_worth_it = len(indices) <= _MAX_PATCHED_SHARE * len(vector)
     if is_worth_it and not vector.flags.writeable and (own := _used.get(id(vector))):
-        own.successor, own.changed = weakref.ref(copy), indices.copy()
+        own.successor = weakref.ref(copy)
+        own.changed = indices.copy()
     return copy
 
 

@@ -14,7 +14,8 @@ from threading import Event, Lock, Thread, Timer, current_thread, local, main_th
 
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 # The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
-_STOP_S, _CLEAN_UP_S = 8.0, 1.0
+_STOP_S = 8.0
+_CLEAN_UP_S = 1.0
 # This long after Ctrl-C, mention that a second Ctrl-C exits immediately.
 _HINT_S = 2.0
 
@@ -64,7 +65,8 @@ def exit_in_time(
     writer = sender.detach()
     deadline = _Deadline(status, report, stop)
     Thread(target=deadline.read_signals, args=(reader,), daemon=True).start()
-    before, is_interrupted = signal.set_wakeup_fd(writer), False
+    before = signal.set_wakeup_fd(writer)
+    is_interrupted = False
     try:
         yield
     except KeyboardInterrupt:  # perhaps before the thread has read the signal
@@ -80,7 +82,9 @@ class _Deadline:
     def __init__(
         self, status: int, report: Callable[[str], object], stop: Callable[[signal.Signals], object]
     ) -> None:
-        self._status, self._report, self._stop = status, report, stop
+        self._status = status
+        self._report = report
+        self._stop = stop
         self.has_begun = False
         self._exiting = Lock()
 
@@ -91,7 +95,8 @@ class _Deadline:
                     self._receive(signal.Signals(byte[0]))
 
     def _receive(self, number: signal.Signals) -> None:
-        is_first, self.has_begun = not self.has_begun, True
+        is_first = not self.has_begun
+        self.has_begun = True
         if number != signal.SIGINT:  # timeout(1) sends these twice, so a repeat is not urgent
             _call_later(_STOP_S, self._interrupt)
         elif not is_first:

@@ -31,7 +31,8 @@ _UNKNOWN, _INDEXED, _COUNTED = range(3)
 # A quick search ends after this many closed descriptors.
 _MAX_GAPS = 32
 
-AUTO, SYSTEM = "auto", "system"
+AUTO = "auto"
+SYSTEM = "system"
 # Without this limit the kernel accepts megabytes, which delay later messages on a slow link, and
 # are still sent after a run has counted its bytes.
 _MAX_UNSENT_BYTES = 2**16
@@ -71,9 +72,11 @@ class TcpCounter:
     """
 
     def __init__(self, connection: socket.socket, on_close: Callable[[], None]) -> None:
-        self.socket, self._on_close = connection, on_close
+        self.socket = connection
+        self._on_close = on_close
         self._info = self.read()
-        own, peer = normalize_address(connection.getsockname()[0]), _peer_of(connection)[0]
+        own = normalize_address(connection.getsockname()[0])
+        peer = _peer_of(connection)[0]
         self.addresses = own, peer
         self.is_remote = own != peer and not ip_address(peer).is_loopback
 

@@ -69,7 +69,9 @@ class ArithmeticProbe:
         return array_digest(gradient)
 
     def _gradient(self, subset: int) -> NDArray[np.floating]:
-        problem, objective, subsets = self.problem, self.local.objective, np.array([subset])
+        problem = self.problem
+        objective = self.local.objective
+        subsets = np.array([subset])
         if is_on_devices(problem):  # synthetic samples replace private data, so that nothing leaks
             encoding = described_encoding(problem)
             samples = _synthetic(evaluation_data(problem, encoding, {}, 1).train)

@@ -113,7 +113,9 @@ class _Attacker:
     def __init__(
         self, method: DeviceMethod, attack: Attack, options: AttackOptions, secrets: Secrets | None
     ) -> None:
-        self.method, self.attack, self.secrets = method, attack, secrets
+        self.method = method
+        self.attack = attack
+        self.secrets = secrets
         self.target = options.replaces or default_target(method.estimator)
         self.schedule = options.schedule or Schedule()
         self.is_omniscient = bool(getattr(attack, "uses_honest_vectors", False))
@@ -145,7 +147,8 @@ class _Attacker:
         if self.secrets is None:
             message = "the attack needs the other devices' data, which the server does not send"
             raise ConfigError(f"{message}; {_NEEDS_EXPERIMENT}", key="attack", code="missing")
-        objective, own = self.secrets.load_objective(), sizes.nonzero()[0]
+        objective = self.secrets.load_objective()
+        own = sizes.nonzero()[0]
         model = np.ones(local.objective.dimension, local.objective.dtype)
         # Approximately: a different processor may round the scaled features differently.
         expected = local.objective.gradients(model, own)
@@ -166,7 +169,10 @@ class _AttackedRound(Interceptor):
     cached: HonestVectors | None = None  # see `with_cache_view`
 
     def __post_init__(self) -> None:
-        attacker, group, plan, secrets = self.attacker, self.group, self.plan, self.attacker.secrets
+        attacker = self.attacker
+        group = self.group
+        plan = self.plan
+        secrets = self.attacker.secrets
         self._byzantine = {*group.devices} if secrets is None else secrets.byzantine(plan.round)
         self._active = {
             device
@@ -209,7 +215,8 @@ class _AttackedRound(Interceptor):
 
         `honest` has the vector that each slot would compress if it were honest.
         """
-        attacker, secrets = self.attacker, self.attacker.secrets
+        attacker = self.attacker
+        secrets = self.attacker.secrets
         # A device that attacks only in other rounds still updates its attack state.
         is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
         devices = self._byzantine if attacker.has_state else self._active
@@ -250,8 +257,12 @@ class _AttackedRound(Interceptor):
         self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
     ) -> dict[int, Message]:
         """Show each slot's view to the attack, and return the messages of the active slots."""
-        attacker, plan, method = self.attacker, self.plan, self.group.method
-        secrets, permutation, keys = attacker.secrets, plan.permutation, self.group.keys
+        attacker = self.attacker
+        plan = self.plan
+        method = self.group.method
+        secrets = attacker.secrets
+        permutation = plan.permutation
+        keys = self.group.keys
         if permutation is None and secrets is not None:
             _, permutation = draw_tasks(method, secrets.seed, plan.round)
         compressors = method.compressors(plan.full_round, plan.starts_fresh())
@@ -263,7 +274,8 @@ class _AttackedRound(Interceptor):
             rng = partial(device_generator, keys[slot], Purpose.COMPRESSION, plan.round)
             return compressors[slot].compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
 
-        messages, attack_states = dict[int, Message](), dict[int, StateVectors]()
+        messages = dict[int, Message]()
+        attack_states = dict[int, StateVectors]()
         for slot in slots:
             device = self.group.devices[slot]
             view = View(
@@ -304,7 +316,9 @@ class _AttackedRound(Interceptor):
         Devices in other processes are simulated as if they took all local steps, and all their
         replies were accepted. A device of this group is simulated only if it has not done so.
         """
-        attacker, secrets, method = self.attacker, self.attacker.secrets, self.group.method
+        attacker = self.attacker
+        secrets = self.attacker.secrets
+        method = self.group.method
         if secrets is None:
             message = f"the attack uses the honest devices' updates; {_NEEDS_EXPERIMENT}"
             raise ConfigError(message, key="attack", code="missing")
@@ -338,7 +352,8 @@ class _AttackedRound(Interceptor):
 
     def _simulate(self, devices: list[int], secrets: Secrets) -> Sequence[Message]:
         """Run honest devices with their own keys and simulated states, and update these states."""
-        method, plan = self.attacker.full_method, self.plan
+        method = self.attacker.full_method
+        plan = self.plan
         tasks, permutation = draw_tasks(method, secrets.seed, plan.round)
         if plan.permutation is not None:  # a hook may have reassigned subsets
             permutation = plan.permutation

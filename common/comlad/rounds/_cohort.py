@@ -28,7 +28,8 @@ class Cohort:
         self.owing = set(self.earlier_rounds)  # the busy devices
         self.arrived = set[int]()  # the devices whose reply has arrived, even an empty one
         self.too_late: dict[int, int] = {}  # the round of each reply that had expired on arrival
-        self.missing, self.accepted = set(self.devices), set[int]()
+        self.missing = set(self.devices)
+        self.accepted = set[int]()
         self.rejected: dict[int, str] = {}  # with the reason
         self.not_finite = 0  # the number of replies that were rejected for NaN or infinity
         self.distrusted = frozenset[int]()  # the latest reply, in an earlier round, was rejected

@@ -67,11 +67,13 @@ class DeviceGroup:
         """The group of the devices in some slots; None selects all."""
         if slots is None:
             return self
-        devices, keys = [self.devices[i] for i in slots], [self.keys[i] for i in slots]
+        devices = [self.devices[i] for i in slots]
+        keys = [self.keys[i] for i in slots]
         return replace(self, devices=tuple(devices), keys=tuple(keys))
 
     def tasks(self, assignment: Assignment) -> TaskBatch:
-        local, plan = self.method.local, assignment
+        local = self.method.local
+        plan = assignment
         shared = plan.round, plan.plan_id, plan.model, plan.full_round
         subsets = plan.task_subsets(local.coding)
         batch = TaskBatch(*shared, self.keys, plan.tasks, subsets, None, plan.steps, plan.buffers)
@@ -130,13 +132,15 @@ def run_devices(
     interceptor: Interceptor = _HONEST,
 ) -> DeviceRound:
     """Run the device stages for all slots, given each device's state before the round."""
-    method, estimator = group.method, group.method.estimator
+    method = group.method
+    estimator = group.method.estimator
     gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
     if assignment.max_staleness and assignment.last_accepted is not None:
         for gradient, last in zip(gradients, assignment.last_accepted, strict=True):
             gradient.elapsed = assignment.round + 1 - last.next_round if last.next_round else 1
     updates, updated = zip(*map(estimator.update, gradients, states), strict=True)
-    residuals, pending = list(interceptor.updates(updates)), list(updated)
+    residuals = list(interceptor.updates(updates))
+    pending = list(updated)
     for slot, message in enumerate(residuals):
         if not isinstance(message, _FINAL):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
@@ -168,7 +172,8 @@ def device_messages(
             buffers = local.buffers.astype(group.method.initial_buffers.dtype, copy=False)
             payloads[slot] = replace(payload, buffers=buffers.tobytes())
 
-    attack_states, simulated = interceptor.attack_states, interceptor.simulated
+    attack_states = interceptor.attack_states
+    simulated = interceptor.simulated
     after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
     for device, state in zip(group.devices, sent, strict=True):
         if state or device in attack_states or device in after:

@@ -18,7 +18,9 @@ _ROUNDS_PER_FAILURE = 10**6
 _DEFAULT_GRACE = 1.5
 # The limits without [devices] deadline_s, for the server and the simulated clock: the shortest wait
 # of a round, the longest silence, and the longest computation as a multiple of the median reply.
-SHORTEST_DEADLINE_S, SILENCE_S, COMPUTATION_FACTOR = 10.0, 60.0, 10
+SHORTEST_DEADLINE_S = 10.0
+SILENCE_S = 60.0
+COMPUTATION_FACTOR = 10
 _Groups = tuple[tuple[int, ...], ...]
 
 
@@ -87,7 +89,9 @@ class Devices(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        count, byzantine, f = self.count, self.byzantine, self.byzantine_count
+        count = self.count
+        byzantine = self.byzantine
+        f = self.byzantine_count
         wait_s = self.final_wait_s
         require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
         if isinstance(byzantine, tuple):
@@ -102,11 +106,13 @@ class Devices(Validated):
             check_tolerance("tolerate", self.tolerate)
         require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
         require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
-        drawn, quorum = self.participants, self.quorum
+        drawn = self.participants
+        quorum = self.quorum
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
         is_valid = quorum is None or 1 <= quorum <= drawn
         require(is_valid, "quorum", quorum, f"must be from 1 to {drawn}")
-        staleness, grace = self.max_staleness, self.grace
+        staleness = self.max_staleness
+        grace = self.grace
         require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
         require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
         require(self.command != (), "command", [], "must name a program")
@@ -171,7 +177,9 @@ class Devices(Validated):
 
     def probability_of_more(self, byzantine: int) -> float:
         """The probability that a round draws more than this number of the f attackers."""
-        count, f, drawn = self.count, self.tolerated, self.aggregated
+        count = self.count
+        f = self.tolerated
+        drawn = self.aggregated
         more = range(byzantine + 1, min(f, drawn) + 1)
         return sum(comb(f, i) * comb(count - f, drawn - i) for i in more) / comb(count, drawn)
 
@@ -215,7 +223,8 @@ class Secrets:
 
     def check(self, device_count: int, keys: Mapping[int, bytes]) -> None:
         """Raise ConfigError unless the server's N and keys match this experiment's attackers."""
-        count, hint = self.devices.count, "use the same experiment file as the server"
+        count = self.devices.count
+        hint = "use the same experiment file as the server"
         requirement = f"must be {device_count}"
         require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
         has_keys = all(self.keys[device] == key for device, key in keys.items())
@@ -254,7 +263,9 @@ def draw_participants(
 @cache
 def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
     """The smallest number of attackers that is almost never exceeded, capped below half."""
-    most, ways, draws = (drawn - 1) // 2, 0, comb(count, drawn)
+    most = (drawn - 1) // 2
+    ways = 0
+    draws = comb(count, drawn)
     for byzantine in range(min(f, drawn), 0, -1):  # `ways` counts draws with at least that many
         ways += comb(f, byzantine) * comb(count - f, drawn - byzantine)
         if ways * _ROUNDS_PER_FAILURE >= draws:

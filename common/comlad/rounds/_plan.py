@@ -125,7 +125,8 @@ class RoundPlan(Assignment):
 
     def assignment_for(self, devices: Sequence[int]) -> Assignment:
         """The part of the plan for the process that runs these devices."""
-        slots, accepted = self.slots_for(devices), self.last_accepted
+        slots = self.slots_for(devices)
+        accepted = self.last_accepted
         rows = list(devices) if slots is None else [devices[slot] for slot in slots]
         return Assignment(
             round=self.round,
@@ -156,7 +157,8 @@ def plan_round(
     full_round = method.draw_full_round(rng, bool(state.last_accepted))
     model, checksum = method.downlink.broadcast(state.model, state.sent, state.round)
     permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn)
-    accepted, none = None, LastAccepted()
+    accepted = None
+    none = LastAccepted()
     if method.state.on_devices:
         accepted = tuple([state.last_accepted.get(i, none) for i in range(method.device_count)])
     return RoundPlan(

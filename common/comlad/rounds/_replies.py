@@ -32,7 +32,10 @@ class Replies:
     def __init__(
         self, method: Method, plan: RoundPlan, cohort: Cohort, hooks: Sequence[RoundHook] = ()
     ) -> None:
-        self.method, self.plan, self.cohort, self._hooks = method, plan, cohort, hooks
+        self.method = method
+        self.plan = plan
+        self.cohort = cohort
+        self._hooks = hooks
         self.plans = {**cohort.plans, plan.round: plan}
         self.collector: Collector = _Copies()
         if not plan.max_staleness:
@@ -61,7 +64,9 @@ class Replies:
         unless a custom compressor or a hook has a bug, which must not lose the other replies.
         `steps` has the `Payload.steps` that each reply claims, and `buffers` its `Payload.buffers`.
         """
-        errors, seen, missing = dict[int, Exception](), set[int](), self.cohort.missing
+        errors = dict[int, Exception]()
+        seen = set[int]()
+        missing = self.cohort.missing
         by_format = defaultdict[int, list[tuple[int, Reply]]](list)
         for position, (device, values, indices) in enumerate(replies):
             try:
@@ -132,7 +137,8 @@ class Replies:
         return {}
 
     def _read(self, devices: Sequence[int], sent: list[tuple[Buffer, bytes]]) -> Sequence[Payload]:
-        compressor, width = self.compressors[devices[0]], self.method.width
+        compressor = self.compressors[devices[0]]
+        width = self.method.width
         masks: list[Any] = [None] * len(devices)
         if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
             masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]

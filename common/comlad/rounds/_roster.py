@@ -47,7 +47,9 @@ class Roster:
     """Tracks the devices of a run across rounds. The aggregator's limits determine f."""
 
     def __init__(self, devices: Devices, seed: int, aggregator: RoundAggregator) -> None:
-        self.devices, self._seed, self._aggregator = devices, seed, aggregator
+        self.devices = devices
+        self._seed = seed
+        self._aggregator = aggregator
         self.weigh: Callable[[Mapping[int, int]], Weighting] | None = None  # from sample counts
         self.banned: dict[int, str] = {}  # with the reason
         self._banned_from: dict[int, int] = {}  # the first round of each ban
@@ -71,7 +73,8 @@ class Roster:
 
     def ban(self, device: int, reason: str, first_round: int) -> None:
         """Exclude a device for the rest of the run, including the open round."""
-        self.banned[device], self._banned_from[device] = reason, first_round
+        self.banned[device] = reason
+        self._banned_from[device] = first_round
         if self._open is not None:
             self._open.exclude(device, reason)
 
@@ -100,7 +103,8 @@ class Roster:
         self, round: int, connected: Collection[int] | None = None, cache: UpdateCache = EMPTY_CACHE
     ) -> Cohort:
         """Draw a round's participants from the free connected devices (default: from all free)."""
-        oldest, count = round - self.devices.max_staleness, self.devices.count
+        oldest = round - self.devices.max_staleness
+        count = self.devices.count
         earlier_rounds = {i: sent for i, sent in self.busy.items() if sent >= oldest}
         if unavailable := self.departed(round).union(earlier_rounds):
             connected = {*(range(count) if connected is None else connected)} - unavailable
@@ -161,9 +165,11 @@ class Roster:
 
     def close(self, cohort: Cohort) -> Tally | TooFew:
         """End a round, and decide which updates count and how many of them may be Byzantine."""
-        self._open, self.last_excluded = None, frozenset(cohort.excluded)
+        self._open = None
+        self.last_excluded = frozenset(cohort.excluded)
         self.samples = self._first_samples(cohort.samples)
-        oldest, owing = cohort.round + 1 - self.devices.max_staleness, cohort.owing & cohort.missing
+        oldest = cohort.round + 1 - self.devices.max_staleness
+        owing = cohort.owing & cohort.missing
         self.busy = {i: sent for i in owing if (sent := cohort.round_of(i)) >= oldest}
         counts = _Counts.of(cohort)
         # Otherwise the driver has enforced the quorum, which may differ when a run is replayed.
@@ -191,7 +197,8 @@ class Roster:
         has_all = len(cohort.accepted) == self.devices.count  # as in most rounds
         if not has_all and (too_few := self._count_shortfall(_Counts.of(cohort))):
             return self._with_cause(too_few, cohort)
-        samples, drawn = self._first_samples(cohort.samples), cohort.participants
+        samples = self._first_samples(cohort.samples)
+        drawn = cohort.participants
         if not samples or (drawn is not None and cohort.accepted.issuperset(drawn)):
             return None  # an unlucky draw is skipped without waiting
         tally = self._weighted(cohort, samples)
@@ -215,7 +222,8 @@ class Roster:
 
     def _possible_byzantine(self, counts: "_Counts") -> tuple[int, int]:
         """The f of a round if all missing devices are honest, and if all are Byzantine."""
-        devices, (_, rejected, _, faulty, counted, missing) = self.devices, counts
+        devices = self.devices
+        (_, rejected, _, faulty, counted, missing) = counts
         if not devices.max_staleness:
             missing = min(devices.participants - rejected, devices.count - faulty) - counted
         most = max(min(devices.tolerated_per_round - rejected, devices.tolerated - faulty), 0)
@@ -278,7 +286,8 @@ class Roster:
     def _weighted(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
         """Tally by weight. F refers to all devices: a missing honest one does not lower it."""
         assert self.weigh is not None
-        devices, aggregation = self.devices, self._aggregator.aggregation
+        devices = self.devices
+        aggregation = self._aggregator.aggregation
         weighting = self.weigh(samples)
         if reason := weighting.shortfall(aggregation, "[devices] tolerate"):
             return TooFew(reason)
@@ -293,7 +302,8 @@ class Roster:
         faulty = {*cohort.rejected, *(cohort.distrusted - cohort.accepted)}
         if devices.missing == "fault":
             faulty |= cohort.silent
-        accepted, byzantine = tuple(sorted(cohort.counted)), weighting.byzantine(faulty)
+        accepted = tuple(sorted(cohort.counted))
+        byzantine = weighting.byzantine(faulty)
         if (total := sum(weighting.weights[device] for device in accepted)) >= 2**63:
             return TooFew(f"the devices claim {total} samples in total, which overflows int64")
         if reason := aggregation.sample_shortfall(total, byzantine):
@@ -326,7 +336,8 @@ class GracePeriod:
     """
 
     def __init__(self, factor: float | None) -> None:
-        self._factor, self.seconds = factor, inf
+        self._factor = factor
+        self.seconds = inf
         self._sent: dict[int, tuple[int, float]] = {}  # each device's last round, and its time
         self._reply_seconds: dict[int, float] = {}
 
@@ -354,6 +365,7 @@ class GracePeriod:
 
     def update(self) -> None:
         """Recompute `seconds`. It stays fixed during a round, once it is known."""
-        middle, self.seconds = len(self._sent) // 2, inf
+        middle = len(self._sent) // 2
+        self.seconds = inf
         if self._factor is not None and len(self._reply_seconds) > middle:
             self.seconds = self._factor * sorted(self._reply_seconds.values())[middle]

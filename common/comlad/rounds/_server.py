@@ -51,17 +51,21 @@ def close_round(
     round number and the aggregator's state change then, and asynchronous replies are still cached.
     With `measure`, the outcome includes each vector's distance from the aggregate.
     """
-    method, plan, state = replies.method, replies.plan, replace(state, round=state.round + 1)
+    method = replies.method
+    plan = replies.plan
+    state = replace(state, round=state.round + 1)
     if plan.max_staleness:
         state = _cache_replies(state, replies)
     if isinstance(tally, TooFew):
         return state, Outcome(tally.reason)
 
     if plan.max_staleness:
-        collector, updates = method.aggregator.open(tally.devices, b""), state.cache.updates
+        collector = method.aggregator.open(tally.devices, b"")
+        updates = state.cache.updates
         cached = [Payload(updates[i].values, b"", updates[i].indices) for i in tally.devices]
         collector.add(tally.devices, cached)
-        vectors, advanced = collector.take(tally.devices), state
+        vectors = collector.take(tally.devices)
+        advanced = state
     else:
         vectors = replies.collector.take(tally.devices)
         advanced = reconstruct(state, replies, tally.devices, vectors)
@@ -113,7 +117,8 @@ def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
         return state.buffers
     cached = {i: update.buffers for i, update in state.cache.updates.items()}
     sent = cached if replies.plan.max_staleness else replies.buffers
-    rows, robust = np.array([sent[i] for i in tally.devices]), replies.method.robust_buffers
+    rows = np.array([sent[i] for i in tally.devices])
+    robust = replies.method.robust_buffers
     return aggregate_buffers(rows, tally.weights, robust=robust).astype(state.buffers.dtype)
 
 
@@ -122,12 +127,14 @@ def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
 
     The devices' estimator states advance here, even if the round then makes no step.
     """
-    method, cohort = replies.method, replies.cohort
+    method = replies.method
+    cohort = replies.cohort
     devices = sorted(cohort.accepted)
     payloads = replies.collector.take(devices)
     updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
     for device, payload in zip(devices, payloads, strict=True):
-        round, buffers = cohort.round_of(device), replies.buffers.get(device)
+        round = cohort.round_of(device)
+        buffers = replies.buffers.get(device)
         updates[device] = CachedUpdate(round, payload.values, payload.indices, buffers)
     if aggregates_messages(method.estimator):
         state = reconstruct(state, replies, devices, ())

@@ -67,8 +67,10 @@ def reconstruct(
     An estimator with a server half replaces each row of the matrix `vectors` by its estimate of
     that device's gradient. A device without an accepted reply keeps its state.
     """
-    layout, round_of = replies.method.state, replies.cohort.round_of
-    estimator, states = layout.estimator, dict(state.estimator_states)
+    layout = replies.method.state
+    round_of = replies.cohort.round_of
+    estimator = layout.estimator
+    states = dict(state.estimator_states)
     checksums = dict.fromkeys(devices, 0)
     if not aggregates_messages(estimator):
         for row, device in zip(vectors, devices, strict=True):
@@ -155,7 +157,8 @@ class StateHistory:
             self._return_to(assignment.round)
         if assignment.last_accepted is None:
             return self._latest, ()
-        states, lost = dict(self._latest), []
+        states = dict(self._latest)
+        lost = []
         for slot, device in enumerate(devices):
             accepted = assignment.last_accepted[slot]
             estimator = self._state_after(accepted, device, layout.estimator)
@@ -191,7 +194,8 @@ class StateHistory:
         `before` comes from `states_before`. `checkpoints` are the rounds from which the server can
         resume. `payloads` are required if the replies identify the states.
         """
-        checkpoints, replies = sorted(checkpoints)[-_MOST_CHECKPOINTS:], {}
+        checkpoints = sorted(checkpoints)[-_MOST_CHECKPOINTS:]
+        replies = {}
         if layout.is_identified_by_reply:
             replies = {
                 device: LastAccepted(assignment.round + 1, zlib.crc32(payload.value_bytes))
@@ -200,7 +204,8 @@ class StateHistory:
             }
         accepted = dict(zip(devices, assignment.last_accepted or (), strict=False))
         for device in after if assignment.slots is None else devices:
-            old, state = before.get(device, NO_STATE), after.get(device, NO_STATE)
+            old = before.get(device, NO_STATE)
+            state = after.get(device, NO_STATE)
             if state is old and device not in accepted:
                 continue
             entries = self._entries.setdefault(device, {})
@@ -212,7 +217,8 @@ class StateHistory:
                 earlier = [first for first in entries if first <= round]
                 needed.update(earlier[-2 if assignment.max_staleness else -1 :])
             self._entries[device] = {first: e for first, e in entries.items() if first in needed}
-        self._latest, self._next_round = dict(after), assignment.round + 1
+        self._latest = dict(after)
+        self._next_round = assignment.round + 1
         self._recovery_rounds |= dict.fromkeys(self._recovered, assignment.round)
         self._recovered.clear()  # they are in `before`
 

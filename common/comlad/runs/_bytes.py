@@ -60,11 +60,13 @@ _MEASURED = (Layer.TCP, Layer.LINK)
 # The counts that `overhead` needs. Packets are counted only at the link layer, and the
 # bytes that devices claim to have retransmitted only for the uplink.
 _FRAMING = ("messages", "frames", "packets", "retransmitted")
-_PACKETS, _RETRANSMITTED = 2, 3
+_PACKETS = 2
+_RETRANSMITTED = 3
 
 # In bytes: the flag and length before each gRPC message (gRPC over HTTP/2, "Requests"), and the
 # header of an HTTP/2 frame (RFC 9113, section 4.1).
-_GRPC_PREFIX, _FRAME_HEADER = 5, 9
+_GRPC_PREFIX = 5
+_FRAME_HEADER = 9
 # The largest frames that the server and a device accept, by direction. Flow control may divide a
 # message into more frames than its size requires.
 _MAX_FRAME = 2**14, 2**22
@@ -115,11 +117,13 @@ class ByteCount:
         `size` is the size of the whole message, `payload` is the payload that the devices share,
         and `parts` are the devices' own sections.
         """
-        framing, counts = self._framing[direction], self._by_device[int(direction)]
+        framing = self._framing[direction]
+        counts = self._by_device[int(direction)]
         framing[0] += len(streams)
         framing[1] += len(streams) * -(-(size + _GRPC_PREFIX) // _MAX_FRAME[direction])
         # Updating a single element is faster through a memoryview than through numpy.
-        payloads, sizes = counts[0].data, counts[1].data
+        payloads = counts[0].data
+        sizes = counts[1].data
         if len(streams[0]) == 1:  # all bytes count for the only device
             payload += sum([part.payload_bytes for part in parts])
             for (device,) in streams:
@@ -212,7 +216,8 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
         if "tcp" not in layers:
             continue
         messages, frames, packets, lost = (framing[direction].get(name, 0) for name in _FRAMING)
-        prefix, headers = _GRPC_PREFIX * messages, _FRAME_HEADER * frames
+        prefix = _GRPC_PREFIX * messages
+        headers = _FRAME_HEADER * frames
         measured = layers["tcp"] - lost
         result[direction] = parts = {
             "messages": messages,

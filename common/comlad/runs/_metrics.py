@@ -74,7 +74,8 @@ class Evaluation(Validated):
         require(is_one, "maximize", self.maximize, "cannot be combined with minimize")
         require((self.min_delta or 0) >= 0, "min_delta", self.min_delta, "must be at least 0")
         for key, value in (("patience", self.patience), ("min_delta", self.min_delta)):
-            valid, hint = value is None or bool(self.monitored), 'add minimize = "held_out_loss"'
+            valid = value is None or bool(self.monitored)
+            hint = 'add minimize = "held_out_loss"'
             require(valid, key, value, "requires minimize or maximize", hint, code="missing")
 
     @property

@@ -22,7 +22,8 @@ class RunReader:
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
         self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it exists
         self.totals = Totals(0)
-        self._position, self._last_line = 0, b""
+        self._position = 0
+        self._last_line = b""
         self._is_written = False
 
     def read(self) -> Iterator[RoundRecord]:
@@ -35,19 +36,22 @@ class RunReader:
         with reading(file), file.open("rb") as lines:
             # The order matters: a run writes its last round, then its summary, and then unlocks.
             self._is_written = _is_locked(file)
-            earlier, self.summary = self.summary, read_summary(self.directory)
+            earlier = self.summary
+            self.summary = read_summary(self.directory)
             self.experiment = read_toml(self.directory / "experiment.toml")
             lines.seek(self._position - len(self._last_line))
             continues = self._position and lines.readline() == self._last_line
             if not continues or earlier not in (None, self.summary):
-                self._position, self._last_line = lines.seek(0), b""
+                self._position = lines.seek(0)
+                self._last_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
             while (line := lines.readline()).endswith(b"\n"):
                 text = line if self.summary is None else _without_device_bytes(line)
                 with error_context(f"{file}:"):
                     record = RoundRecord.from_json(json.loads(text))
                 self.totals.add(record)
-                self._position, self._last_line = self._position + len(line), line
+                self._position = self._position + len(line)
+                self._last_line = line
                 yield record
         if self.summary is not None:
             with reading(self.directory / "summary.json"):
@@ -83,10 +87,13 @@ class RunReader:
     def status(self) -> RunStatus:
         """The status of the run, without the fields that only a live server knows."""
         if self.summary is None:
-            state, reason = RunState.TRAINING, "" if self._is_written else "the run was killed"
+            state = RunState.TRAINING
+            reason = "" if self._is_written else "the run was killed"
         else:
-            state, reason = RunState.FINISHED, self.summary.get("stopped", "")
-        name, rounds = str(self.experiment["name"]), self.experiment["rounds"]
+            state = RunState.FINISHED
+            reason = self.summary.get("stopped", "")
+        name = str(self.experiment["name"])
+        rounds = self.experiment["rounds"]
         if reason:
             has_diverged = self.totals.metrics.get("loss", 0.0) is None
             state = RunState.FAILED if has_diverged else RunState.STOPPED

@@ -26,7 +26,8 @@ Group = Literal[
 ]
 
 _CLAIM_FORMATS = dict(samples=",", held_out=",", round="", cut_short=",", mean_steps=".1f")
-_MAX_METRICS, _MAX_NAME = 6, 20
+_MAX_METRICS = 6
+_MAX_NAME = 20
 
 
 class RunState(StrEnum):
@@ -125,7 +126,8 @@ class RunStatus(NamedTuple):
     def from_json(cls, table: Mapping[str, Any]) -> "RunStatus":
         """The inverse of `to_json`; invalid input raises KeyError, TypeError or ValueError."""
         devices = tuple(DeviceStatus(**device) for device in table["devices"])
-        state, rollbacks = RunState(table["state"]), tuple(table["rollbacks"])
+        state = RunState(table["state"])
+        rollbacks = tuple(table["rollbacks"])
         return cls(**table)._replace(state=state, devices=devices, rollbacks=rollbacks)
 
 
@@ -277,7 +279,8 @@ def _byte_columns(
     """Yield the byte columns of a direction, in the smallest unit that needs at most 4 digits."""
     largest = max(max(row.bytes[way].values()) for row in rows if row.device >= 0)
     unit = next((unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size), "TB")
-    size, form = BYTE_UNITS[unit], ".0f" if unit == "B" else ".1f"
+    size = BYTE_UNITS[unit]
+    form = ".0f" if unit == "B" else ".1f"
     for layer in layers:
         counts = (row.bytes[way].get(layer) for row in rows)
         heading = f"{way} {unit}" if layer == layers[0] else ""

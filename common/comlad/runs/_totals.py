@@ -28,7 +28,8 @@ class Totals:
 
     def __init__(self, devices: int) -> None:
         self.devices = devices
-        self.rounds, self.seconds = 0, 0.0
+        self.rounds = 0
+        self.seconds = 0.0
         self.simulated_seconds: float | None = None  # None unless all rounds had a simulated clock
         self.phases: dict[str, float] = {}
         self.metrics: Metrics = {}  # from the last evaluation
@@ -62,7 +63,8 @@ class Totals:
         # As `RoundRecord.replies`, for each device's last measured reply.
         self.measured: ReplyMeasures = {name: [None] * devices for name in ("distance", "seconds")}
         nothing = ByteCount(devices)
-        self.bytes, self.device_bytes = nothing.totals(), nothing.by_device()
+        self.bytes = nothing.totals()
+        self.device_bytes = nothing.by_device()
         self.streams: dict[str, dict[str, Any]] = {}  # summed `RoundRecord.stream_bytes`
         self.framing: dict[str, dict[str, int]] = {way: {} for way in _DIRECTIONS}
 
@@ -81,7 +83,8 @@ class Totals:
                 losses = [loss, *self.loss_range]
                 self.loss_range = [min(losses), max(losses)]
         if record.skipped is not None:
-            self.skipped, self.last_skipped = self.skipped + 1, record.skipped
+            self.skipped = self.skipped + 1
+            self.last_skipped = record.skipped
         self.stopped_early = record.stops_early
         self.decode_failed += record.decode_failed
         self.excluded = sorted(record.participation.excluded)
@@ -214,7 +217,8 @@ class Totals:
                 self.claimed[device][key] = count
         for device in part.steps.keys() - part.rejected.keys():
             claim = self.claimed[device]
-            count, mean = claim.get("cut_short", 0) + 1, claim.get("mean_steps", 0.0)
+            count = claim.get("cut_short", 0) + 1
+            mean = claim.get("mean_steps", 0.0)
             claim.update(cut_short=count, mean_steps=mean + (part.steps[device] - mean) / count)
         self.mismatched_builds |= {
             str(device): build for device, build in record.mismatched_builds.items()
@@ -243,7 +247,8 @@ class Totals:
             self.bytes = _add_layers(self.bytes, table["bytes"])
             self.device_bytes = _add_layers(self.device_bytes, table["devices"])
         else:
-            self.bytes, self.device_bytes = table["bytes"], table["devices"]
+            self.bytes = table["bytes"]
+            self.device_bytes = table["devices"]
         for way, counts in table.get("framing", {}).items():
             _add_to(self.framing[way], counts)
         for stream in table.get("streams", ()):
@@ -260,7 +265,8 @@ class Totals:
 
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
-    audit, planned = summary["audit"], summary["experiment"]["rounds"]
+    audit = summary["audit"]
+    planned = summary["experiment"]["rounds"]
     text = f"{audit['replies']:,} updates recomputed"
     if audit["state_bytes"]:
         text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"

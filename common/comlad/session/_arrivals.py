@@ -31,12 +31,14 @@ class SimulatedProcesses:
     is_replay: bool
 
     def __post_init__(self) -> None:
-        self._count, self._deferred = self.roster.devices.count, set[int]()
+        self._count = self.roster.devices.count
+        self._deferred = set[int]()
         self._models_before = dict(self.models)
 
     def send(self, devices: Iterable[int], now: float) -> None:
         """Send the open round to the free participants among these devices."""
-        opened, cohort = self.opened, self.opened.cohort
+        opened = self.opened
+        cohort = self.opened.cohort
         drawn = cohort.devices if cohort.participants is None else cohort.participants
         free = set(devices).intersection(drawn).difference(cohort.sent, cohort.earlier_rounds)
         processes = self._processes_of(free)
@@ -48,7 +50,8 @@ class SimulatedProcesses:
 
     def message_bytes(self, process: Process) -> tuple[int, int]:
         """The sizes of the Round and the Reply of a process that was just sent the open round."""
-        opened, payloads = self.opened, self.devices.payloads
+        opened = self.opened
+        payloads = self.devices.payloads
         down = opened.broadcast.size(process, self._models_before[process])
         if not self.devices.deferred.isdisjoint(process):  # their replies are not computed yet
             return down, reply_bound(opened.replies.method, len(process))
@@ -71,7 +74,8 @@ class SimulatedProcesses:
 
     def finish(self) -> None:
         """Deliver the replies that wait for the end of the round."""
-        opened, cohort = self.opened, self.opened.cohort
+        opened = self.opened
+        cohort = self.opened.cohort
         if self.is_replay and not opened.plan.max_staleness:  # every Round is answered
             silent = filter(cohort.arrived.isdisjoint, self._processes_of(cohort.sent))
             opened.inbox.receive_simulated([*silent], [None] * self._count)
@@ -82,7 +86,8 @@ class SimulatedProcesses:
             self._receive(self._deferred)
 
     def _receive(self, devices: set[int]) -> None:
-        opened, computed = self.opened, self.devices.payloads
+        opened = self.opened
+        computed = self.devices.payloads
         payloads = [computed.get(i) if i in devices else None for i in range(self._count)]
         opened.inbox.receive_simulated(self._processes_of(devices), payloads)
         for process in self._processes_of(devices) if self.devices.metrics else ():
@@ -90,7 +95,8 @@ class SimulatedProcesses:
 
     def _report(self, process: Process, devices: set[int]) -> None:
         """Send the Report that precedes the reply of these devices."""
-        opened, computed = self.opened, self.devices.metrics
+        opened = self.opened
+        computed = self.devices.metrics
         metrics = [computed.pop(i, {}) if i in devices else {} for i in process]
         if any(metrics):
             round = opened.cohort.round_of(min(devices.intersection(process)))
@@ -138,7 +144,8 @@ class RecordedArrivals(ArrivalSource):
     is_replay = True
 
     def __init__(self, rounds: Sequence[Participation]) -> None:
-        self._rounds, self._steps = rounds, defaultdict[int, dict[int, int]](dict)
+        self._rounds = rounds
+        self._steps = defaultdict[int, dict[int, int]](dict)
         for round, recorded in enumerate(rounds):  # a reply is computed before it arrives
             for device, steps in recorded.steps.items():
                 self._steps[recorded.arrived.get(device, round)][device] = steps

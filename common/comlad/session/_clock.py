@@ -37,7 +37,9 @@ class SimulatedClock(ArrivalSource):
 
     def __init__(self, fleet: Fleet, processes: Iterable[Process], local: Local) -> None:
         self._local = local
-        self.now, self._fleet, self._timeline = 0.0, fleet, Timeline(fleet)
+        self.now = 0.0
+        self._fleet = fleet
+        self._timeline = Timeline(fleet)
         self._processes = [*processes]
         absences = {each: fleet.computers[each[0]].absences for each in self._processes}
         self._absences = {process: own for process, own in absences.items() if own}
@@ -62,8 +64,12 @@ class SimulatedClock(ArrivalSource):
         return Participation(participants=tuple(chain(*idle)))
 
     def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
-        self._network, self._cohort, self._roster = network, cohort, roster
-        self._start, self._half_s, self._held = self.now, inf, list[Process]()
+        self._network = network
+        self._cohort = cohort
+        self._roster = roster
+        self._start = self.now
+        self._half_s = inf
+        self._held = list[Process]()
         step_seconds = self._fleet.step_seconds(cohort.round)
         self._compute_s = [each * self._local.steps_in_budget(each) for each in step_seconds]
         self._send(network.processes)
@@ -71,7 +77,8 @@ class SimulatedClock(ArrivalSource):
         seconds = devices.deadline_s or SHORTEST_DEADLINE_S
         left = devices.repeats if devices.too_few == "repeat" and not devices.skips_rounds else 0
         while not self._wait(seconds) and roster.shortfall(cohort) and left:
-            seconds, left = devices.deadline_s or SILENCE_S, left - 1
+            seconds = devices.deadline_s or SILENCE_S
+            left = left - 1
         del self._network, self._cohort  # they hold the round's model
 
     def local_steps(self, round: int) -> Mapping[int, int]:
@@ -89,8 +96,12 @@ class SimulatedClock(ArrivalSource):
 
     def _wait(self, seconds: float) -> bool:
         """Deliver replies until the round may close (True), or for one deadline (False)."""
-        cohort, roster, change = self._cohort, self._roster, self._update_absences()
-        deadline, is_extended, suspensions = self.now + seconds, False, 0
+        cohort = self._cohort
+        roster = self._roster
+        change = self._update_absences()
+        deadline = self.now + seconds
+        is_extended = False
+        suspensions = 0
         while True:
             closes = self._start + roster.wait_seconds(cohort)
             end = self._extended(deadline) if is_extended else deadline
@@ -109,7 +120,8 @@ class SimulatedClock(ArrivalSource):
                 continue
             if change <= until + _MARGIN_S:
                 self.now = change
-                absent, change = self._absent, self._update_absences()
+                absent = self._absent
+                change = self._update_absences()
                 for process in self._absent - absent:
                     cohort.sent.difference_update(cohort.owing.intersection(process))
                     cohort.free(process)
@@ -119,14 +131,17 @@ class SimulatedClock(ArrivalSource):
             if closes > end and not is_extended and roster.devices.deadline_s is None:
                 is_extended = True
             elif self._held:
-                held, self._held = self._held, []
+                held = self._held
+                self._held = []
                 self._deliver(dict.fromkeys(held, self.now))
             else:
                 return closes <= end
 
     def _send(self, processes: Iterable[Process]) -> None:
         """Send the open round to the idle participants among these processes."""
-        cohort, timeline, fleet = self._cohort, self._timeline, self._fleet
+        cohort = self._cohort
+        timeline = self._timeline
+        fleet = self._fleet
         idle = [
             each
             for each in processes
@@ -136,7 +151,9 @@ class SimulatedClock(ArrivalSource):
         if not idle:
             return
         self._network.send(chain(*idle), self.now)
-        timing, attackers, first = fleet.network.attackers, frozenset[int](), list[Process]()
+        timing = fleet.network.attackers
+        attackers = frozenset[int]()
+        first = list[Process]()
         if timing in ("first", "last"):
             attackers = byzantine_devices(self._roster.devices, fleet.seed, cohort.round)
         for process in (each for each in idle if not cohort.sent.isdisjoint(each)):
@@ -151,7 +168,9 @@ class SimulatedClock(ArrivalSource):
 
     def _next_arrivals(self, until: float) -> dict[Process, float]:
         """The times of the next replies, as many as arrive before the server could react."""
-        cohort, grace, arrivals = self._cohort, self._roster.grace, dict[Process, float]()
+        cohort = self._cohort
+        grace = self._roster.grace
+        arrivals = dict[Process, float]()
         awaited = cohort.owing & cohort.sent & cohort.missing
         is_known = grace.seconds < inf or self._roster.devices.grace_factor is None
         exchanges = dict(self._timeline.exchanges)
@@ -167,7 +186,8 @@ class SimulatedClock(ArrivalSource):
                 return arrivals
 
     def _deliver(self, arrivals: Mapping[Process, float]) -> None:
-        cohort, self.now = self._cohort, max(self.now, *arrivals.values())
+        cohort = self._cohort
+        self.now = max(self.now, *arrivals.values())
         count = len(cohort.arrived)
         self._network.deliver([*chain(*arrivals)], self.now)
         for process, time in arrivals.items():
@@ -178,7 +198,8 @@ class SimulatedClock(ArrivalSource):
 
     def _update_absences(self) -> float:
         """Disconnect the processes that are absent now, and return the time of the next change."""
-        self._absent, change = set(), inf
+        self._absent = set()
+        change = inf
         for process, absences in self._absences.items():
             leaves, returns = min(each.next(self.now) for each in absences)
             if is_absent := leaves <= self.now + _MARGIN_S:
@@ -197,7 +218,8 @@ class SimulatedClock(ArrivalSource):
     def _extended(self, deadline: float) -> float:
         """The default deadline, which waits for as long as an awaited process makes progress."""
         for process in self._awaited():
-            exchange, link = self._timeline.exchanges[process], self._timeline.links[process[0]]
+            exchange = self._timeline.exchanges[process]
+            link = self._timeline.links[process[0]]
             since = max(exchange.sent_at, self._start)
             silences = [
                 start + SILENCE_S

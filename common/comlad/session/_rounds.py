@@ -13,9 +13,11 @@ class OpenRound:
     def __init__(
         self, replies: Replies, broadcast: Broadcast, state: ServerState, is_measured: bool
     ) -> None:
-        self.replies, self.broadcast = replies, broadcast
+        self.replies = replies
+        self.broadcast = broadcast
         self.is_measured = is_measured  # the record includes each reply's distance and duration
-        self.plan, self.cohort = replies.plan, replies.cohort
+        self.plan = replies.plan
+        self.cohort = replies.cohort
         self.estimator_states = state.estimator_states  # before the round, for devices to recover
         self.discarded = state.discarded
         self.reply_seconds: dict[tuple[int, ...], float] = {}  # since the broadcast, by stream
@@ -45,7 +47,8 @@ class ClosedRound(NamedTuple):
 
     def participation(self) -> Participation:
         """The outcome for each device, without the fields of hooks."""
-        cohort, max_staleness = self.opened.cohort, self.opened.plan.max_staleness
+        cohort = self.opened.cohort
+        max_staleness = self.opened.plan.max_staleness
         # A hostile device may reply to the open round without having been sent it.
         arrived = cohort.arrived | cohort.accepted if max_staleness else set()
         return Participation(

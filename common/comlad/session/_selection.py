@@ -53,7 +53,9 @@ class Selection(NamedTuple):
         """
         if not (monitored := self.settings.monitored or "").startswith(SITE_PREFIX):
             return self
-        name, best, change = monitored.removeprefix(SITE_PREFIX), self.best, None
+        name = monitored.removeprefix(SITE_PREFIX)
+        best = self.best
+        change = None
         values = {i: metrics[name] for i, metrics in sites.reports.items() if name in metrics}
         if (value := sites.mean(values, sites.expected)) is None:
             return self
@@ -91,7 +93,8 @@ class Selection(NamedTuple):
         if saved is None or saved.values.get("goal") != self._goal:
             return self
         rounds, value, by_device, expected = saved.values["best"]
-        model, buffers = saved.arrays["model"], saved.arrays["buffers"]
+        model = saved.arrays["model"]
+        buffers = saved.arrays["buffers"]
         best = Best(rounds, value, model, buffers, dict(by_device), frozenset(expected))
         return self._replace(best=best, stale=saved.values["stale"])
 

@@ -120,16 +120,21 @@ class Session:
 
     def __init__(self, job: Job, snapshot: Snapshot | None = None) -> None:
         self.failure: RoundError | None = None  # the reason why the run ended early
-        self._job, self.method, self.roster = job, job.method, job.roster()
+        self._job = job
+        self.method = job.method
+        self.roster = job.roster()
         if snapshot is None:
-            model, self.totals = job.initial_model(), Totals(self.method.device_count)
+            model = job.initial_model()
+            self.totals = Totals(self.method.device_count)
             sent = self.method.downlink.start(model, {})
             self.state = ServerState(0, model, sent=sent, buffers=job.initial_buffers())
             self.hooks = job.hooks(self.roster, self.state, {})
             self.replace_job(job)
         else:
-            self.state, self.totals = snapshot.server_state(self.method), snapshot.totals()
-            self.roster.samples, saved = snapshot.samples(), snapshot.hook_states()
+            self.state = snapshot.server_state(self.method)
+            self.totals = snapshot.totals()
+            self.roster.samples = snapshot.samples()
+            saved = snapshot.hook_states()
             self.roster.last_excluded = self.totals.excluded
             self.hooks = job.hooks(self.roster, self.state, saved)
             self._initial: Metrics = snapshot.summary["initial"]
@@ -186,7 +191,8 @@ class Session:
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
         measure = any([opened.is_measured, *(hook.closing() for hook in self.hooks)])
-        before, tally = self.state, self.roster.close(opened.cohort)
+        before = self.state
+        tally = self.roster.close(opened.cohort)
         stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
         self.state = stepped
         for hook in self.hooks:
@@ -197,7 +203,9 @@ class Session:
         for hook in self.hooks:
             hook.closed(stepped, outcome.distances)
         self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
-        sites, plan, cohort = None, opened.plan, opened.cohort
+        sites = None
+        plan = opened.plan
+        cohort = opened.cohort
         if opened.reports:
             asked = {*(plan.participants or cohort.devices)}.difference(cohort.earlier_rounds)
             f = self.roster.devices.tolerated_per_round
@@ -207,7 +215,8 @@ class Session:
 
     def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
         """Add the reports on the final model to the summary; those of `missing` may be late."""
-        devices, state = self.roster.devices, self.recorded_state
+        devices = self.roster.devices
+        state = self.recorded_state
         sites = self._sites(state.round, reports, range(devices.count), missing, devices.tolerated)
         self.totals.add_reports(state.round, reports, sites.combined())
         selection = self._selection.after_sites(state, sites)
@@ -253,7 +262,8 @@ class Session:
     ) -> RoundRecord:
         """Create a round's record without metrics or models; `now` is the simulated time."""
         opened, state, outcome, *_ = closed
-        cohort, sent = opened.cohort, opened.byte_count.totals()
+        cohort = opened.cohort
+        sent = opened.byte_count.totals()
         participation = closed.participation()
         for hook in self.hooks:
             participation = replace(participation, **hook.record())
@@ -297,7 +307,8 @@ class Session:
         If the model has diverged, the run ends with this round even if later rounds have closed.
         """
         self.totals.add(record)
-        evaluated, self._evaluated = self._evaluated, None
+        evaluated = self._evaluated
+        self._evaluated = None
         if evaluated is not None and self._job.evaluation.monitored in record.metrics:
             kept = self._selection.after_rollback(record.participation.rollback)
             selection = kept.after_server(evaluated, record.metrics)
@@ -306,7 +317,8 @@ class Session:
             self._recorded = self._latest
         if record.metrics.get("loss", 0.0) is None:
             assert evaluated is not None
-            self.state, self.is_resumable = evaluated, False
+            self.state = evaluated
+            self.is_resumable = False
             self._recorded = self._capture(self.state)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")

@@ -53,7 +53,8 @@ class SimulatedDevices:
 
     def open(self, opened: OpenRound, recorded: Participation) -> None:
         """Start a round, in which the `recovered` devices fetch their state from the server."""
-        self._opened, cohort = opened, opened.cohort
+        self._opened = opened
+        cohort = opened.cohort
         self.remote = self.attackers if recorded.was_networked else frozenset()
         self.deferred = self.omniscient if opened.attack_sees_cache else frozenset()
         if opened.plan.last_accepted is not None:
@@ -104,9 +105,12 @@ class SimulatedDevices:
         A state is also lost if a device has none although one of its replies was accepted, for
         example when an in-process run resumes a networked one.
         """
-        opened, estimator, states = self._opened, self.group.method.estimator, dict(self.states)
+        opened = self._opened
+        estimator = self.group.method.estimator
+        states = dict(self.states)
         for device in opened.cohort.devices:
-            plan, state = opened.replies.plan_of(device), states.get(device, NO_STATE)
+            plan = opened.replies.plan_of(device)
+            state = states.get(device, NO_STATE)
             has_replied = plan.last_accepted and plan.last_accepted[device].next_round
             if has_replied and (device in lost or not state.estimator):
                 copy = estimator.recover(opened.estimator_states.get(device, {}), plan.model)

@@ -54,10 +54,13 @@ class Simulation:
         observe: Observer = lambda *_: None,
     ) -> None:
         self.session = session = Session(job, snapshot)
-        roster, seed, self._samples = session.roster, job.method.seed, job.samples
+        roster = session.roster
+        seed = job.method.seed
+        self._samples = job.samples
         honest, byzantine = process_groups(roster.devices, seed, per_process)
         if (fleet := job.fleet) is not None:
-            honest, byzantine = fleet.network.split(honest), fleet.network.split(byzantine)
+            honest = fleet.network.split(honest)
+            byzantine = fleet.network.split(byzantine)
         self._processes = processes = [*honest, *byzantine]
         self._process_of = {device: process for process in processes for device in process}
         if participation is not None:
@@ -87,7 +90,9 @@ class Simulation:
 
     def run_round(self) -> ClosedRound:
         """Run the next round; raises RoundError if too few replies are accepted."""
-        session, source, roster = self.session, self.arrivals, self.session.roster
+        session = self.session
+        source = self.arrivals
+        roster = self.session.roster
         round = session.state.round
         recorded = source.begin(round, roster)
         self._disconnect(roster.departed(round))
@@ -98,7 +103,8 @@ class Simulation:
             opened.attack_sees_cache = bool(opened.plan.max_staleness and self._devices.omniscient)
         opened.cohort.samples = self._samples
         self._devices.open(opened, recorded)
-        processes, models = self._processes, self._models
+        processes = self._processes
+        models = self._models
         network = SimulatedProcesses(
             opened, roster, self._devices, processes, models, source.is_replay
         )
@@ -128,7 +134,8 @@ class Simulation:
 
     def finish(self) -> None:
         """Give the final model to the devices, and add their metrics to the summary."""
-        session, reports = self.session, dict[int, SiteReport]()
+        session = self.session
+        reports = dict[int, SiteReport]()
         if session.failure is None and (evaluator := session.method.local.evaluator) is not None:
             final = session.recorded_state
             for process in self._processes:
@@ -143,12 +150,14 @@ class Simulation:
 
     def _audit(self, auditor: Auditor, byte_count: ByteCount, recorded: Participation) -> None:
         """Complete the audits of a round before it is recorded, and count their bytes."""
-        audit, committed = auditor.audit, self._devices.committed
+        audit = auditor.audit
+        committed = self._devices.committed
         while not audit.is_complete:
             states = {}
             for request in audit.wanted():
                 assert committed is not None
-                device, stream = request.device, self._process_of[request.device]
+                device = request.device
+                stream = self._process_of[request.device]
                 states[device] = committed.find(*request)
                 asked = encode_state_request(request)
                 count_state_message(byte_count, Direction.DOWN, stream, device, asked)
@@ -167,7 +176,8 @@ class Simulation:
         self._recorded_states = self._devices.states
         clock: dict[str, object] = {}
         if arrivals := self.arrivals.state():
-            grace, models = session.roster.grace.state(), [*self._models.items()]
+            grace = session.roster.grace.state()
+            models = [*self._models.items()]
             clock = {"arrivals": arrivals, "grace": grace, "models": models}
         # With a clock, the sizes of the downloads affect the arrivals, and thus the model.
         bases = (session.state.sent, session.delta_base) if clock else (None, None)

@@ -81,17 +81,20 @@ class Snapshot:
 
     def server_state(self, method: Method) -> ServerState:
         """The server's state; raises ConfigError if it does not fit the method."""
-        model, objective = self.arrays.get("model"), method.local.objective
+        model = self.arrays.get("model")
+        objective = method.local.objective
         expected = f"{np.dtype(objective.dtype)} {(objective.dimension,)}"
         found = "missing" if model is None else f"{model.dtype} {model.shape}"
         if model is None or found != expected:
             message = f"the saved model is {found}, but the experiment's model is {expected}"
             raise ConfigError(message, code="mismatch")
-        buffers, count = self.arrays.get("buffers", NO_BUFFERS), len(method.initial_buffers)
+        buffers = self.arrays.get("buffers", NO_BUFFERS)
+        count = len(method.initial_buffers)
         if len(buffers) != count:
             message = f"the saved model has {len(buffers)} buffer values instead of {count}"
             raise ConfigError(message, code="mismatch")
-        rows, estimators = self.arrays["last_accepted"].tolist(), _group(self._under("estimators"))
+        rows = self.arrays["last_accepted"].tolist()
+        estimators = _group(self._under("estimators"))
         updates = {
             int(device): CachedUpdate(
                 int(each["round"][0]), each["values"], each.get("indices"), each.get("buffers")

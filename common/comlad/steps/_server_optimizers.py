@@ -56,7 +56,8 @@ class ScheduledStep(Validated):
     def resolved(self, rounds: int) -> Self:
         if self.cosine is True:
             return replace(self, cosine=rounds)
-        requirement, hint = f"must be at least rounds ({rounds})", ENDED_SCHEDULE
+        requirement = f"must be at least rounds ({rounds})"
+        hint = ENDED_SCHEDULE
         valid = not 0 < self.cosine < rounds
         require(valid, "cosine", self.cosine, requirement, hint, code="conflict")
         return self
@@ -113,7 +114,8 @@ class Sgd(ScheduledStep):
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
         """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
-        rate, momentum = self.rate(round), self.momentum
+        rate = self.rate(round)
+        momentum = self.momentum
         new_model = recycled(len(model), model.dtype) if out is None else out
         new_state = {_MOMENTUM: recycled(len(model), model.dtype)} if momentum else {}
         for block in blocks(model.size):
@@ -162,12 +164,15 @@ class Adam(ScheduledStep):
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
         """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
-        rate, zeros = self.rate(round), np.broadcast_to(0.0, model.shape)
-        last_mean, last_squares = state.get(_MEAN, zeros), state.get(_SQUARES, zeros)
+        rate = self.rate(round)
+        zeros = np.broadcast_to(0.0, model.shape)
+        last_mean = state.get(_MEAN, zeros)
+        last_squares = state.get(_SQUARES, zeros)
         count = state.get(_COUNT, np.zeros(1)) + 1  # unlike t, k does not count skipped rounds
         # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), which is cheaper per coordinate.
         root = sqrt(1 - self.beta2 ** float(count[0]))
-        scale, epsilon = rate * root / (1 - self.beta1 ** float(count[0])), self.epsilon * root
+        scale = rate * root / (1 - self.beta1 ** float(count[0]))
+        epsilon = self.epsilon * root
         mean, squares = (recycled(len(model), model.dtype) for _ in range(2))
         new_model = recycled(len(model), model.dtype) if out is None else out
         for block in blocks(model.size):

@@ -38,7 +38,8 @@ _FRAMING = 256  # an upper bound on the bytes for the name, type and shape of a 
 _CHUNK_FRAMING = 64  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
 # encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
-_PER_SUBSET, _RUN_CODED = ("sizes", "scales"), range(2**8, 2**24)
+_PER_SUBSET = ("sizes", "scales")
+_RUN_CODED = range(2**8, 2**24)
 
 
 class DatasetDigest(NamedTuple):
@@ -160,7 +161,8 @@ def encode_state_request(request: StateRequest) -> bytes:
 
 def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
     """Yield the response to an audit's request; `state` is None if the device no longer has it."""
-    (device, digest), pieces = request, encode_dataset(state or {}).pieces
+    (device, digest) = request
+    pieces = encode_dataset(state or {}).pieces
     left = total_size(pieces)
     for data in windows(pieces, STATE_CHUNK_BYTES) if left else [b""]:
         left -= len(data)
@@ -188,7 +190,9 @@ def _decode(data: bytes, *, has_runs: bool = False) -> Arrays:
 
 
 def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
-    dtype, shape, data = _TYPES.get(array.element_type), tuple(array.shape), array.data
+    dtype = _TYPES.get(array.element_type)
+    shape = tuple(array.shape)
+    data = array.data
     if dtype is None:
         message = f"the array {array.name!r} has the unknown element type {array.element_type}"
         raise MessageError(message, key="element_type")

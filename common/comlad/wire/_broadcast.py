@@ -54,8 +54,10 @@ class Broadcast:
     def __init__(
         self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
     ) -> None:
-        self._plan, self.plan_id = plan, plan.plan_id
-        self.model_id, self.has_updates = plan.plan_id, plan.sent is not None
+        self._plan = plan
+        self.plan_id = plan.plan_id
+        self.model_id = plan.plan_id
+        self.has_updates = plan.sent is not None
         self._bases: list[int | None] = []  # the models that updates can start from
         if (sent := plan.sent) is not None:
             self.model_id = sent.id
@@ -84,7 +86,8 @@ class Broadcast:
         An interrupted Round continues from byte `offset` < `size`, given the same stream and model.
         """
         for each in self._encode(self._shared_for(last_sent), stream, offset):
-            message, parts = self._joined(each), each.parts
+            message = self._joined(each)
+            parts = each.parts
             byte_count().add_message(Direction.DOWN, [stream], len(message), each.payload, parts)
             yield message, bool(parts)
 
@@ -115,8 +118,11 @@ class Broadcast:
 
     def _encode(self, shared: _Encoded, stream: _Stream, offset: int = 0) -> Iterator[_Encoded]:
         """Yield the message for a stream, or its chunks; only the last chunk has `parts`."""
-        plan, whole = self._plan, self._whole(shared, stream)
-        size, head, own = total_size(whole), len(whole[0]), len(whole[-1])
+        plan = self._plan
+        whole = self._whole(shared, stream)
+        size = total_size(whole)
+        head = len(whole[0])
+        own = len(whole[-1])
         parts = [
             MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
             for slot in plan.slots_for(stream) or range(len(stream))
@@ -160,8 +166,10 @@ def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None =
         return _Encoded([*field, message.SerializeToString()], payload + model.nbytes)
     bits = np.dtype(f"u{plan.model.itemsize}")
     changed = np.flatnonzero(plan.model.view(bits) != base.model.view(bits))
-    values, indices = model[changed].tobytes(), encode_indices(changed, len(model))
-    message.model_change.base_plan_id, message.model_change.indices = base.plan_id, indices
+    values = model[changed].tobytes()
+    indices = encode_indices(changed, len(model))
+    message.model_change.base_plan_id = base.plan_id
+    message.model_change.indices = indices
     setattr(message.model_change, kind, values)
     return _Encoded([message.SerializeToString()], payload + len(values) + len(indices))
 
@@ -169,7 +177,8 @@ def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None =
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
     """The shared fields of a Round, with the updates from index `first` on as its model."""
     assert plan.sent is not None
-    (message, payload), updates = _without_model(plan), plan.sent.updates[first:]
+    (message, payload) = _without_model(plan)
+    updates = plan.sent.updates[first:]
     base = updates[0].base if updates else plan.sent.id
     pieces: list[Buffer] = [pb.ModelUpdates(base_id=base, crc32=plan.checksum).SerializeToString()]
     for update in updates:

@@ -55,8 +55,10 @@ class Assembly:
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:
-        self.plan_id, self._max_bytes = plan_id, max_bytes
-        self._data, self.size = reserve(max_bytes + 8)[-aligned % 8 :], 0
+        self.plan_id = plan_id
+        self._max_bytes = max_bytes
+        self._data = reserve(max_bytes + 8)[-aligned % 8 :]
+        self.size = 0
 
     @property
     def claimed_size(self) -> int:
@@ -67,7 +69,9 @@ class Assembly:
 
     def add(self, chunk: Chunk) -> memoryview | None:
         """Add the next chunk; return the message once it is complete, or raise MessageError."""
-        data, is_last, offset = chunk.data, chunk.last, self.size
+        data = chunk.data
+        is_last = chunk.last
+        offset = self.size
         if chunk.plan_id != self.plan_id:
             message = f"expected a chunk of plan {self.plan_id}, but got plan {chunk.plan_id}"
             raise MessageError(message, key="plan_id", code="unexpected")

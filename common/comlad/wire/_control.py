@@ -26,7 +26,8 @@ DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
 _MAX_SAMPLES = 2**53
 # Up to this magnitude, sums of squares stay finite.
 _MAX_SCALE = 1e100
-_MAX_METRICS, _MAX_NAME_BYTES = 32, 64
+_MAX_METRICS = 32
+_MAX_NAME_BYTES = 64
 # An upper bound on the bytes per device in a Report.
 _DEVICE_BYTES = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
 
@@ -230,7 +231,8 @@ def report_bound(devices: int) -> int:
 def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:
     """Return a Report's round and the report of each device by id, or raise MessageError."""
     report = parse_event(data, "report", report_bound(len(stream))).report
-    round, parts = report.round, report.parts
+    round = report.round
+    parts = report.parts
     if len({part.slot for part in parts if part.slot < len(stream)}) < len(parts):
         message = f"the parts of a Report must have distinct slots below {len(stream)}"
         raise MessageError(message, key="parts")

@@ -21,7 +21,8 @@ from comlad.v1 import training_pb2 as pb
 MAX_MESSAGE_BYTES = 2**22
 # Larger chunks are faster. But every stream buffers one or two of them, a disconnect loses the
 # current chunk, and progress is visible only between chunks.
-SMALL_CHUNK_BYTES, LARGE_CHUNK_BYTES = 2**16, 2**20
+SMALL_CHUNK_BYTES = 2**16
+LARGE_CHUNK_BYTES = 2**20
 # The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
 MIN_CHUNK_BYTES = 2**14
 # Chunks grow only as far as a message still has this many.
@@ -92,7 +93,9 @@ def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, lis
     Raises ValueError if the message is malformed, has more than `most` fields, or has a field that
     this protocol does not use. The caller then falls back to protobuf's parser.
     """
-    others, found, end = list[memoryview](), list[memoryview](), 0
+    others = list[memoryview]()
+    found = list[memoryview]()
+    end = 0
     while (start := end) < len(message) and len(others) + len(found) < most:
         tag = message[start]
         if tag >= 0x80 or (kind := tag & 7) not in (_VARINT, _LENGTH_DELIMITED, _FIXED32):
@@ -164,7 +167,8 @@ def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryvi
     for piece in pieces:
         if start < len(piece) and end > 0:
             yield memoryview(piece)[max(start, 0) : end]
-        start, end = start - len(piece), end - len(piece)
+        start = start - len(piece)
+        end = end - len(piece)
 
 
 def varint(number: int) -> bytes:

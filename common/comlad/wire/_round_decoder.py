@@ -55,9 +55,12 @@ class RoundDecoder:
         copy: "ModelCopy | None" = None,
         buffers: _Model = NO_BUFFERS,
     ) -> None:
-        self._copy, self._buffers = copy, buffers
-        self._dimension, self._dtype = welcome.dimension, np.dtype(dtype)
-        self._device_count, self._devices = welcome.device_count, len(welcome.devices)
+        self._copy = copy
+        self._buffers = buffers
+        self._dimension = welcome.dimension
+        self._dtype = np.dtype(dtype)
+        self._device_count = welcome.device_count
+        self._devices = len(welcome.devices)
         self._identity = np.arange(welcome.device_count)
         self._identity.flags.writeable = False  # all rounds share it
         self._load = welcome.coding.subsets(np.zeros(1, np.intp), self._identity).shape[1]
@@ -152,7 +155,9 @@ class RoundDecoder:
         return None
 
     def _decode_round(self, message: pb.Round, model: _Model | None) -> Assignment:
-        tasks, slots, devices = message.tasks[:], message.slots[:], self._devices
+        tasks = message.tasks[:]
+        slots = message.slots[:]
+        devices = self._devices
         if slots:
             is_ascending = all(slot < following for slot, following in pairwise(slots))
             if not is_ascending or len(slots) >= devices or slots[-1] >= devices:
@@ -162,14 +167,17 @@ class RoundDecoder:
         if (last := max(tasks)) >= self._device_count:
             raise _invalid("tasks", f"must be below {self._device_count}, but contains {last}")
         permutation = subsets = None
-        order, own = message.permutation, message.subsets
+        order = message.permutation
+        own = message.subsets
         if own and order:
             raise _invalid("subsets", "cannot be combined with a permutation")
         if own:
             subsets = self._decode_subsets(own, devices)
         else:
             permutation = self._decode_permutation(order) if order else self._identity
-        common, keys, scope = message.common_mask_key, message.mask_keys, self._mask_scope
+        common = message.common_mask_key
+        keys = message.mask_keys
+        scope = self._mask_scope
         require_size("Round.common_mask_key", len(common), MASK_KEY_BYTES * (scope == "round"))
         require_size("Round.mask_keys", len(keys), MASK_KEY_BYTES * devices * (scope == "device"))
         if model is None:
@@ -200,7 +208,8 @@ class RoundDecoder:
             if self._copy is None:
                 raise _invalid(field, "requires Ready.model_id, which this device did not send")
             return self._copy.updated(message.model_updates)
-        data, dtype = getattr(message, field), _TYPES[field.removeprefix("model_")]
+        data = getattr(message, field)
+        dtype = _TYPES[field.removeprefix("model_")]
         require_size("Round.model", len(data), dtype.itemsize * self._dimension)
         return np.frombuffer(data, dtype)
 
@@ -209,7 +218,8 @@ class RoundDecoder:
         if previous is None or previous.plan_id != change.base_plan_id:
             raise _invalid("model_change", f"is based on the unknown plan {change.base_plan_id}")
         kind = change.WhichOneof("values") or "float64"
-        data, dtype = getattr(change, kind), _TYPES[kind]
+        data = getattr(change, kind)
+        dtype = _TYPES[kind]
         count, rest = divmod(len(data), dtype.itemsize)
         if rest or count > self._dimension:
             raise _invalid("model_change", f"must have at most {self._dimension} {kind} values")
@@ -224,7 +234,8 @@ class RoundDecoder:
         return np.array(permutation, np.intp)
 
     def _decode_subsets(self, data: bytes, rows: int) -> NDArray[np.intp]:
-        count, load = self._device_count, self._load
+        count = self._device_count
+        load = self._load
         require_size("Round.subsets", len(data), rows * load * self._index_type.itemsize)
         subsets = np.frombuffer(data, self._index_type).reshape(rows, load).astype(np.intp)
         ordered = np.sort(subsets, axis=1)
@@ -233,7 +244,8 @@ class RoundDecoder:
         return subsets
 
     def _decode_last_accepted(self, message: pb.Round, devices: int) -> tuple[LastAccepted, ...]:
-        rounds, checksums = message.last_accepted, message.state_checksums
+        rounds = message.last_accepted
+        checksums = message.state_checksums
         require_size("Round.last_accepted", len(rounds), devices, unit="entries")
         require_size("Round.state_checksums", len(checksums), devices, unit="entries")
         if max(rounds) > message.round:
@@ -254,7 +266,8 @@ class ModelCopy:
 
     def __init__(self, welcome: Welcome, objective: Objective, own: _Model | None = None) -> None:
         self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
-        self._compressor, self._dimension = welcome.compressor, welcome.dimension
+        self._compressor = welcome.compressor
+        self._dimension = welcome.dimension
         self._model = own
         if welcome.initial_key:
             # A custom `initial` may need the server's data. In that case the server sends x_0.
@@ -265,12 +278,14 @@ class ModelCopy:
 
     def keep(self, model: _Model, message: pb.Round) -> None:
         """Replace the copy with the model of a valid Round."""
-        self._model, self.id = model, message.model_id
+        self._model = model
+        self.id = message.model_id
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates) -> _Model:
         """Apply updates to a new array; raises MessageError, such as `ModelMismatchError`."""
-        model, base = self._model, message.base_id
+        model = self._model
+        base = message.base_id
         if model is None or base != self.id:
             reason = f"the updates apply to model {base:x}, but the device has {self.id:x}"
             raise MessageError(reason, key="base_id", code="mismatch")
@@ -280,13 +295,17 @@ class ModelCopy:
         for update in message.updates:
             model = add_change(model, self._read(update))
         if message.HasField("crc32") and (own := model_checksum(model)) != message.crc32:
-            self._model, self.id = None, 0
+            self._model = None
+            self.id = 0
             reason = f"the model's checksum is {own:08x}, but the server's is {message.crc32:08x}"
             raise ModelMismatchError(reason, key="crc32", code="mismatch")
         return model
 
     def _read(self, update: pb.ModelUpdate) -> Payload:
-        code, key, dimension, kept = update.indices, update.mask_key, self._dimension, None
+        code = update.indices
+        key = update.mask_key
+        dimension = self._dimension
+        kept = None
         if not 1 <= update.count <= dimension:
             reason = f"a model update must have 1 to {dimension} values, but has {update.count}"
             raise MessageError(reason, key="count")

@@ -54,7 +54,8 @@ class Inbox:
     """Receives the messages of one round, and counts their bytes and those of the Rejections."""
 
     def __init__(self, replies: Replies, byte_count: ByteCount) -> None:
-        self.replies, self._byte_count = replies, byte_count
+        self.replies = replies
+        self._byte_count = byte_count
         self._rejections: Counter[_Stream] = Counter()
         self._bound = cache(partial(plan_bound, replies))  # every chunk of a stream needs it
         self.uploads = Uploads()
@@ -146,12 +147,14 @@ class Inbox:
 
     def is_flooding(self, stream: _Stream) -> bool:
         """Return True if a stream has sent so much invalid data that it should be disconnected."""
-        limit, dropped = _max_rejections(stream), self.uploads.dropped_bytes[stream]
+        limit = _max_rejections(stream)
+        dropped = self.uploads.dropped_bytes[stream]
         return self._rejections[stream] > limit or dropped > limit * self._bound(stream)
 
     def receive_simulated(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
         """Receive the replies of simulated processes, without serializing and parsing them."""
-        method, senders = self.replies.method, list[tuple[_Stream, int]]()
+        method = self.replies.method
+        senders = list[tuple[_Stream, int]]()
         limit = min(each.max_bytes(method.width) for each in method.possible_compressors)
         limit += method.extra_bytes
         sizes = [
@@ -176,7 +179,8 @@ class Inbox:
             senders += product(alike, [part.slot for part in parts])
         sent = {i: p for stream, slot in senders if (p := payloads[i := stream[slot]])}
         replies = [(device, p.value_bytes, p.index_bytes) for device, p in sent.items()]
-        steps, buffers = [p.steps for p in sent.values()], [p.buffers for p in sent.values()]
+        steps = [p.steps for p in sent.values()]
+        buffers = [p.buffers for p in sent.values()]
         for position, error in self.replies.accept_all(replies, steps, buffers).items():
             self._reject(*senders[position], error)
 
@@ -223,7 +227,8 @@ def encode_reply(plan: Assignment, payloads: Iterable[tuple[int, Payload | None]
     for slot, payload in payloads:
         if payload is None:
             continue
-        values, indices = payload.value_bytes, payload.index_bytes
+        values = payload.value_bytes
+        indices = payload.index_bytes
         part: list[Buffer] = [_slot_field(slot)]
         if values:
             part += field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values
@@ -289,7 +294,8 @@ def part_size(slot: int, values: int, indices: int, steps: int, buffers: int) ->
 
 def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
     """The maximum size in bytes of these devices' reply in this round."""
-    width, compressors = replies.method.width, replies.compressors
+    width = replies.method.width
+    compressors = replies.compressors
     more = _FRAMING + replies.method.extra_bytes
     return sum([compressors[device].max_bytes(width) + more for device in devices]) + _FRAMING
 

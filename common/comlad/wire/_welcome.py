@@ -229,7 +229,8 @@ def decode_welcome(
     if known.ByteSize() != message.ByteSize():
         reason = "Welcome has unknown fields; update the device to the server's version of comlad"
         raise MessageError(reason, code="mismatch")
-    devices, keys = tuple(message.device_ids), tuple(message.device_keys)
+    devices = tuple(message.device_ids)
+    keys = tuple(message.device_keys)
     if joined and devices != joined:
         reason = "Welcome lists different devices than Join"
         raise MessageError(reason, key="Welcome.device_ids", code="mismatch")
@@ -278,7 +279,8 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
     if response.WhichOneof("event") != "scaled_problem":
         raise MessageError("expected scaled_problem after Welcome", key="event", code="unexpected")
     problem = _decode_component(PROBLEMS, response.scaled_problem, code)
-    old, new = PROBLEMS.write(welcome.problem), PROBLEMS.write(problem)
+    old = PROBLEMS.write(welcome.problem)
+    new = PROBLEMS.write(problem)
     added = {key: new[key] for key in SCALE_KEYS if key in new and key not in old}
     if new != old | added or open_columns(problem):
         message = "scaled_problem must equal Welcome.problem plus the missing statistics"
@@ -289,7 +291,9 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
 def _local_steps(local: Local) -> pb.LocalSteps | None:
     if not local.trains:
         return None
-    count, rate, budget = local.steps, local.learning_rate or 0.0, local.budget_s or 0.0
+    count = local.steps
+    rate = local.learning_rate or 0.0
+    budget = local.budget_s or 0.0
     optimizer = "" if local.optimizer is None else json.dumps(local.optimizer.to_table())
     return pb.LocalSteps(count=count, learning_rate=rate, optimizer=optimizer, budget_s=budget)
 
@@ -297,7 +301,8 @@ def _local_steps(local: Local) -> pb.LocalSteps | None:
 def _local(message: pb.Welcome) -> Local:
     if not message.HasField("local_steps"):
         return Local()
-    steps, budget = message.local_steps, message.local_steps.budget_s or None
+    steps = message.local_steps
+    budget = message.local_steps.budget_s or None
     with _from_server("local steps"):
         if not steps.optimizer:
             return Local(steps.count, steps.learning_rate, budget_s=budget)

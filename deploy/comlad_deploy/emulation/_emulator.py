@@ -113,7 +113,8 @@ def _connect(
     middle: int, server: int, devices: Sequence[int], congestion: str | None, lock: bool
 ) -> None:
     """Connect the server's and each device's namespace to the relay's, which is in the middle."""
-    pairs, hosts = [], {holder: ["link set lo up"] for holder in (server, *devices)}
+    pairs = []
+    hosts = {holder: ["link set lo up"] for holder in (server, *devices)}
     routes: dict[int, list[str]] = {holder: [] for holder in hosts}
     for index, device in enumerate(devices):
         subnet = _FIRST_ADDRESS + 4 * index
@@ -136,5 +137,6 @@ def _connect(
         for holder, lines in routes.items() if congestion else ():
             run_ip(holder, lines)
     except ConfigError as error:
-        key, fix = "[network] congestion", f"try sudo modprobe tcp_{congestion}"
+        key = "[network] congestion"
+        fix = f"try sudo modprobe tcp_{congestion}"
         raise invalid(key, congestion, "must be available", fix, code="unavailable") from error

@@ -14,7 +14,8 @@ if TYPE_CHECKING:  # the relay starts faster without numpy
 
 # The length and protocol of an IPv4 packet, and the sequence number and flags of its TCP segment.
 _HEADERS = struct.Struct("!2xH5xB14xI5xB")
-_TCP, _SYN = 6, 0x02
+_TCP = 6
+_SYN = 0x02
 # Smaller packets are acknowledgements, or HTTP/2 pings and window updates.
 _MIN_DATA_PACKET = 180
 _MIN_MESSAGE_BYTES = 256
@@ -86,9 +87,11 @@ class ExchangeTimer:
 
     def delivered(self, is_up: bool, sent: float, due: float, now: float, size: int) -> None:
         if size >= _MIN_DATA_PACKET and len(self._transfers) == is_up + 1:
-            transfer, left = self._transfers[-1], due - self._delays[is_up]
+            transfer = self._transfers[-1]
+            left = due - self._delays[is_up]
             transfer.busy_s += max(0.0, left - max(sent, transfer.busy_until))
-            transfer.end, transfer.busy_until = now, max(left, transfer.busy_until)
+            transfer.end = now
+            transfer.busy_until = max(left, transfer.busy_until)
 
     def means(self) -> dict[str, float]:
         """The mean seconds of each part of an exchange; empty if none is complete."""
@@ -133,7 +136,8 @@ def summarize(
             processes, measured.up, measured.down, measured.seconds, strict=True
         )
     ]
-    late_s, overruns = measured.late_s, measured.overruns
+    late_s = measured.late_s
+    overruns = measured.overruns
     network: dict[str, Any] = {"links": links, "late_seconds": late_s, "overruns": overruns}
     added_s = late_s  # an upper bound on the time that the relay added to the rounds
     if times and is_timed and any(measured.seconds):

@@ -24,31 +24,41 @@ from comlad.network import Channel, Link
 from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
 
 # Constants from the Linux headers that the socket module lacks.
-_ETH_P_IP, _SO_RCVBUFFORCE, _SO_TIMESTAMPNS = 0x0800, 33, 35
-_SOL_PACKET, _PACKET_STATISTICS, _PACKET_VNET_HDR = 263, 6, 15
+_ETH_P_IP = 0x0800
+_SO_RCVBUFFORCE = 33
+_SO_TIMESTAMPNS = 35
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
+_PACKET_VNET_HDR = 15
 _TIMESPEC = struct.Struct("@ll")
 _IP_OFFSET = 10 + 14  # after the virtio and Ethernet headers
 _BUFFER_BYTES = 2**24
 _READ_BATCH = 256  # packets from one socket, so that a busy link cannot starve the others
 # To save CPU time, packets are handled in batches: every 1% of the RTT, within these limits.
-_MIN_TICK_S, _MAX_TICK_S = 0.0002, 0.001
+_MIN_TICK_S = 0.0002
+_MAX_TICK_S = 0.001
 # A packet is late if it misses its time by more than both of these.
-_TOLERANCE_S, _TOLERANCE_OF_RTT = 0.002, 0.05
+_TOLERANCE_S = 0.002
+_TOLERANCE_OF_RTT = 0.05
 
 
 class _Queue:
     def __init__(self, channel: Channel, seed: str) -> None:
-        self._channel, self._random = channel, Random(seed).random
-        self._current, self._epoch = replace(channel, outages=()), time.monotonic()
+        self._channel = channel
+        self._random = Random(seed).random
+        self._current = replace(channel, outages=())
+        self._epoch = time.monotonic()
         self._waiting: deque[tuple[float, int]] = deque()  # departure and size
         self._bytes = 0
 
     def start_clock(self, now: float) -> None:
-        self._current, self._epoch = self._channel, now
+        self._current = self._channel
+        self._epoch = now
 
     def arrival(self, now: float, size: int) -> float | None:
         """The time at which a packet reaches the other end; None if it is dropped."""
-        channel, waiting = self._current, self._waiting
+        channel = self._current
+        waiting = self._waiting
         while waiting and waiting[0][0] <= now:
             self._bytes -= waiting.popleft()[1]
         is_down = channel.outages and channel.is_down(now - self._epoch)
@@ -82,7 +92,8 @@ class Relay:
         ingress, egress = ([_Queue(x, "")] * (x != Channel()) for x in (server.up, server.down))
         self._links: list[tuple[_Path, _Path]] = []
         for index, link in enumerate(links):
-            near, far = _open(f"server{index}"), _open(f"device{index}")
+            near = _open(f"server{index}")
+            far = _open(f"device{index}")
             rtt_s = link.up.delay_s + link.down.delay_s
             shared = ExchangeTimer(link), max(_TOLERANCE_S, _TOLERANCE_OF_RTT * rtt_s)
             up = _Path(far, near, [_Queue(link.up, f"{seed} {index} up"), *ingress], True, *shared)
@@ -99,7 +110,8 @@ class Relay:
 
     def run(self, control: Connection) -> None:
         """Relay packets and answer commands; raises EOFError when `control` closes."""
-        events, poller = self._events, self._poller
+        events = self._events
+        poller = self._poller
         for descriptor in (*self._paths, control.fileno()):
             poller.register(descriptor, select.EPOLLIN)
         while True:
@@ -118,7 +130,8 @@ class Relay:
             time.sleep(max(now + self._tick_s - time.monotonic(), 0))
 
     def start_clock(self) -> None:
-        now, self._late_s = time.monotonic(), 0.0
+        now = time.monotonic()
+        self._late_s = 0.0
         for path in self._paths.values():
             path.timer.reset(now)
             for queue in path.queues:
@@ -151,7 +164,8 @@ class Relay:
 
     def _advance(self, due: float, path: _Path, step: int, sent: float, frame: bytes) -> None:
         """Put a packet into the queue number `step` of its path, or deliver it after the last."""
-        size, counters = len(frame) - _IP_OFFSET, path.counters
+        size = len(frame) - _IP_OFFSET
+        counters = path.counters
         if step == 0:
             counters.sent_packets += 1
             counters.sent_bytes += size

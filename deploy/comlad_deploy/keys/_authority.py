@@ -66,8 +66,10 @@ def make_keys(
     """
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
-    authority, validity = open_authority(directory, now, days), timedelta(days=days)
-    revoked, keys = revocations(directory, now), []
+    authority = open_authority(directory, now, days)
+    validity = timedelta(days=days)
+    revoked = revocations(directory, now)
+    keys = []
     signed = [identity_of(each) for each in valid(_signed(directory), revoked)]
     for identity in identities:
         if identity != WATCHER and any(map(identity.overlaps, signed)):
@@ -109,7 +111,8 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Aut
     """Load or create a CA that stays valid for this many days."""
     require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    file, key_file = directory / "ca.pem", directory / "ca.key"
+    file = directory / "ca.pem"
+    key_file = directory / "ca.key"
     if file.exists() or key_file.exists():
         authority = load_authority(directory)
         if authority.certificate.not_valid_after_utc >= now + timedelta(days=days):
@@ -130,7 +133,8 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Aut
 
 def _needs_key(directory: Path, revoked: Container[int]) -> bool:
     """Return True if a member's directory has no key yet, or a revoked one."""
-    file, key_file = directory / "cert.pem", directory / "key.pem"
+    file = directory / "cert.pem"
+    key_file = directory / "key.pem"
     if file.exists() and load_certificate(file).serial_number in revoked:
         return True
     if file.exists() != key_file.exists():
@@ -160,7 +164,8 @@ def revocations(
     directory: Path, now: datetime, added: Iterable[int] = ()
 ) -> Mapping[int, datetime]:
     """Add these serial numbers and those of audits to crl.pem, and return the date of each."""
-    authority, file = load_authority(directory), directory / "crl.pem"
+    authority = load_authority(directory)
+    file = directory / "crl.pem"
 
     def write(revoked: certificates.RevocationList) -> None:
         write_key_file(file, to_pem(_x509.issue_revocation_list(authority, revoked, now)))

@@ -29,10 +29,13 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
     for name in sorted(given.keys() - {action, *_ACTIONS[action]}):
         key = "--" + name.replace("groups", "group")
         raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
-    now, keys, shown = datetime.now(UTC), [], []
+    now = datetime.now(UTC)
+    keys = []
+    shown = []
     with writing(directory, "DIR"):
         if action == "request":
-            key, file = create_request(directory), str(directory / "request.csr")
+            key = create_request(directory)
+            file = str(directory / "request.csr")
             text = f"key fingerprint: {key}\nSend only {file} to the operator."
             return json.dumps({"request": file, "fingerprint": key}) if as_json else text
         if "revoke" in given:
@@ -49,9 +52,12 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
             shown = valid(issued(directory), revocations(directory, now))
         revoked = [] if action == "install" else _authority.list_revoked_keys(directory)
     key = fingerprint(load_certificate(directory / "ca.pem").public_key())
-    lines, entries = [f"CA fingerprint: {key}"] * (action not in ("devices", "revoke")), []
+    lines = [f"CA fingerprint: {key}"] * (action not in ("devices", "revoke"))
+    entries = []
     for each in sorted(shown, key=lambda each: identity_of(each).uri):
-        who, end, own = identity_of(each), each.not_valid_after_utc, fingerprint(each.public_key())
+        who = identity_of(each)
+        end = each.not_valid_after_utc
+        own = fingerprint(each.public_key())
         lines.append(f"{who}: valid until {end:%Y-%m-%d}, key fingerprint {own}")
         entries.append({"name": who.uri, "until": end, "fingerprint": own})
     if action == "sign":

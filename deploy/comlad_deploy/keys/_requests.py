@@ -30,7 +30,8 @@ def create_request(directory: Path) -> str:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (file := directory / "key.pem").exists():
         write_key_file(file, to_pem(_x509.new_key()), 0o600)
-    subject, key = x509.Name.from_rfc4514_string("CN=comlad"), load_key(file)
+    subject = x509.Name.from_rfc4514_string("CN=comlad")
+    key = load_key(file)
     request = x509.CertificateSigningRequestBuilder(subject).sign(key, hashes.SHA256())
     write_key_file(directory / "request.csr", to_pem(request))
     return fingerprint(request.public_key())
@@ -49,7 +50,8 @@ def sign_request(
     require(bool(holder), "--for", holder, "must be device IDs, server or watcher", code="missing")
     identity = {"server": SERVER, "watcher": WATCHER}.get(holder)
     identity = identity or PeerIdentity.of_devices(parse_ids("--for", holder))
-    key, now = _read_request(file), datetime.now(UTC)
+    key = _read_request(file)
+    now = datetime.now(UTC)
     _check_fingerprint(f"the key in {file}", _x509.fingerprint(key), fingerprint)
     if (out := file.with_suffix(".crt")).exists() and b"PRIVATE KEY" in out.read_bytes():
         raise _refused(out, "contains a private key; rename the request", "--sign", "exists")
@@ -79,7 +81,8 @@ def sign_request(
 def install_certificate(directory: Path, file: Path, expected: str | None) -> x509.Certificate:
     """Check and install the output of `sign_request`; `expected` is the CA's fingerprint."""
     data = read_file(file)
-    ca_file, key_file = directory / "ca.pem", directory / "key.pem"
+    ca_file = directory / "ca.pem"
+    key_file = directory / "key.pem"
     try:
         certificate, ca = x509.load_pem_x509_certificates(data)
         for each in (certificate, ca):

@@ -101,14 +101,16 @@ def to_der(key: PublicKey) -> bytes:
 
 def to_pem(item: x509.Certificate | x509.CertificateRevocationList | Request | PrivateKey) -> bytes:
     """Encode as PEM. Private keys are not encrypted."""
-    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    pkcs8 = serialization.PrivateFormat.PKCS8
     if isinstance(item, PrivateKey):
         return item.private_bytes(pem, pkcs8, serialization.NoEncryption())
     return item.public_bytes(pem)
 
 
 def load_authority(directory: Path) -> Authority:
-    file, key_file = directory / "ca.pem", directory / "ca.key"
+    file = directory / "ca.pem"
+    key_file = directory / "ca.key"
     authority = Authority(load_key(key_file), load_certificate(file))
     if authority.certificate.public_key() != authority.key.public_key():
         raise ConfigError(f"{key_file} is not the private key of {file}", code="mismatch")

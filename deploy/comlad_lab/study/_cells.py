@@ -21,7 +21,9 @@ TESTED_SEEDS = 5
 ACCURACIES = ("accuracy", "balanced_accuracy")
 SCORES = (*ACCURACIES, "f1", "auc", "r2")  # the built-in metrics whose best value is 1
 # A column's smallest mean gets 3 to 5 significant digits, or 4 if there is only one seed.
-_FEWEST, _MOST, _WITHOUT_ERROR = 3, 5, 4
+_FEWEST = 3
+_MOST = 5
+_WITHOUT_ERROR = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +87,8 @@ class Cells:
     """The cells of one `[table]` of a study."""
 
     def __init__(self, results: StudyResults, options: TableOptions) -> None:
-        self.results, self.options = results, options
+        self.results = results
+        self.options = options
         values = options.value or results.default_metric
         self.values = [values] if isinstance(values, str) else list(values)
         if len(self.values) > 1 and results.metrics and "accuracy" not in results.metrics:
@@ -179,7 +182,9 @@ class Cells:
 
     def _cell(self, row: tuple[str, ...], column: str) -> Cell:
         """The mean per seed over the variants of a cell, for the worst label of `worst`."""
-        results, value, options = self.results, self.value_of(column), self.options
+        results = self.results
+        value = self.value_of(column)
+        options = self.options
         wanted = dict(zip(self.rows, row, strict=True)) | {self.across or "": column}
         by_worst: dict[str, list[tuple[str, ...]]] = {}
         for variant in results.runs:
@@ -196,7 +201,8 @@ class Cells:
         return max(cells, key=lambda cell: math.inf if math.isnan(cell.mean) else sign * cell.mean)
 
     def _measure_seeds(self, variant: tuple[str, ...], value: str) -> list[float]:
-        runs, reference = self.results.runs[variant], self.options.relative_to
+        runs = self.results.runs[variant]
+        reference = self.options.relative_to
         if reference is None or value not in self.results.metrics:
             return [self.measure(run, value) for run in runs]
         # The target is relative to the last fifth of the run with the reference label.
@@ -251,7 +257,8 @@ def _fitted(numbers: Sequence[tuple[float, float]]) -> NumberFormat:
     if all(mean % 1 == 0 and mean < 1e9 and not error > 0 for mean, error in numbers):
         return NumberFormat(0)
     exponents = [_exponent(mean) for mean, _ in numbers]
-    low, high = min(exponents), max(exponents)
+    low = min(exponents)
+    high = max(exponents)
     has_exponent = low < -3 or high > 4 or high - low > 3
     needed = [
         1 + (_exponent(mean) if has_exponent else low) - _exponent(error)

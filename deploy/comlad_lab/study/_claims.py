@@ -57,7 +57,8 @@ class Claim:
     """A statement about the results; it holds if all of its comparisons hold."""
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
-        self.text, self.comparisons = text, comparisons
+        self.text = text
+        self.comparisons = comparisons
         self.earlier: dict[int, bool] = {}  # whether it held after each of `claims_after` rounds
 
     @property

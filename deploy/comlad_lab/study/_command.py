@@ -106,7 +106,8 @@ def finish_study(
 
 def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:
     """Compute the missing runs of a study, including those of [tune] and [search]."""
-    grid, trials = None, list[Trial]()
+    grid = None
+    trials = list[Trial]()
     if study.tune is not None:
         grid = Runner(study.tuning(), out, options).run()
         study = study.with_choice(Choices(grid).labels())

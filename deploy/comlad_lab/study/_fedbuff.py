@@ -58,7 +58,9 @@ class FedBuff(Validated):
 
     def check(self, experiment: Experiment, engine: str) -> None:
         """Raise ConfigError if the experiment has a setting that FedBuff would ignore."""
-        devices, network, count = experiment.devices, experiment.network, experiment.devices.count
+        devices = experiment.devices
+        network = experiment.network
+        count = experiment.devices.count
         if network is None or engine != "inprocess":
             message = 'requires the simulated clock: a [network] table and engine = "inprocess"'
             raise ConfigError(message, code="conflict")
@@ -102,14 +104,20 @@ def run_fedbuff(prepared: Prepared, settings: FedBuff) -> RunResult:
     """Train with FedBuff. The run fails if it diverges, or if all devices stop replying."""
     if len(prepared.method.initial_buffers):
         raise ConfigError("[fedbuff] does not support BatchNorm; use GroupNorm", code="conflict")
-    experiment, size, model = prepared.experiment, settings.buffer, prepared.initial_model()
-    devices, state, skipped, failure = _Devices(prepared), ServerState(0, model), 0, None
+    experiment = prepared.experiment
+    size = settings.buffer
+    model = prepared.initial_model()
+    devices = _Devices(prepared)
+    state = ServerState(0, model)
+    skipped = 0
+    failure = None
     points = [(0, prepared.evaluate(model), 0, 0.0, 0)]
     while state.round < experiment.rounds and failure is None:
         if len(buffer := devices.collect(state, size)) < size:
             failure = f"round {state.round}: no device replied"
             break
-        exponent, round = settings.staleness_exponent, state.round
+        exponent = settings.staleness_exponent
+        round = state.round
         vectors = np.array([vector / (1 + round - sent) ** exponent for sent, vector in buffer])
         rng = run_generator(experiment.seed, RandomStream.AGGREGATION, round)
         context = Context(settings.tolerated(experiment), rng, previous=state.aggregate)
@@ -145,19 +153,24 @@ class _Devices:
 
     def __init__(self, prepared: Prepared) -> None:
         assert prepared.fleet is not None
-        self._method, self._fleet = prepared.method, prepared.fleet
-        self._group, self._timeline = prepared.device_group(), Timeline(prepared.fleet)
+        self._method = prepared.method
+        self._fleet = prepared.fleet
+        self._group = prepared.device_group()
+        self._timeline = Timeline(prepared.fleet)
         self._byzantine = byzantine_devices(prepared.experiment.devices, self._fleet.seed)
-        self.now, self._models_sent = 0.0, 0
+        self.now = 0.0
+        self._models_sent = 0
         self.bytes = {way: {"payload": 0, "message": 0} for way in ("up", "down")}
-        self._idle, self._arrived = [*self._group.devices], list[int]()
+        self._idle = [*self._group.devices]
+        self._arrived = list[int]()
         self._states: dict[int, DeviceState] = {}  # after each device's latest arrived reply
         self._rounds: dict[int, int] = {}  # the round of each honest device's latest arrived reply
         self._replies: dict[int, tuple[int, Vector | None, DeviceState | None]] = {}
 
     def collect(self, state: ServerState, size: int) -> list[tuple[int, Vector]]:
         """Fill a buffer with updates and their rounds; it stays short if no device replies."""
-        buffer, silent = list[tuple[int, Vector]](), list[int]()
+        buffer = list[tuple[int, Vector]]()
+        silent = list[int]()
         while len(buffer) < size:
             while self._idle:
                 self._send(self._idle.pop(0), state)
@@ -179,7 +192,9 @@ class _Devices:
 
     def _send(self, device: int, state: ServerState) -> None:
         # A device may get one model twice, so its random draws follow the number of models sent.
-        method, fleet, group = self._method, self._fleet, self._group
+        method = self._method
+        fleet = self._fleet
+        group = self._group
         plan = plan_round(method, replace(state, round=self._models_sent))
         self._models_sent += 1
         if is_omniscient(group) and device in self._byzantine:

@@ -31,7 +31,8 @@ _COLUMNS = {
 _TUNING_SEED = 1_000_000
 
 # The labels that [search] adds to the "attack" axis, and their placeholder attacks.
-BEST_DEFAULT, SEARCHED = "best default", "searched"
+BEST_DEFAULT = "best default"
+SEARCHED = "searched"
 _BEFORE_SEARCH = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
 
 
@@ -138,7 +139,8 @@ class Study(_Settings):
     def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
         """Drop the tuned axis, and apply the chosen label to each variant instead."""
         assert self.tune is not None
-        axes, place = list(self.axes.values()), list(self.axes).index(self.tune.axis)
+        axes = list(self.axes.values())
+        place = list(self.axes).index(self.tune.axis)
 
         def changes(variant: tuple[str, ...], label: str) -> Tables:
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.

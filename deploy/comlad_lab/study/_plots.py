@@ -49,7 +49,8 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
     starts = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
     is_spread = bool(starts) and min(starts) > 0 and max(starts) > 1.001 * min(starts)
     if is_spread and metric not in SCORES:
-        results, name = _relative_to_initial(results, metric), f"{name} / initial {name}"
+        results = _relative_to_initial(results, metric)
+        name = f"{name} / initial {name}"
     panels: dict[str, dict[str, Sequence[RunResult]]] = {}
     for labels, runs in results.runs.items():
         chosen = dict(zip(results.study.axes, labels, strict=True))
@@ -91,11 +92,14 @@ def _draw_row(
         if not (finished := _finished(runs, metric)):
             continue
         # Without the shift, the combinations of color and dashes would repeat after 12 curves.
-        color, dash = COLORS[index % len(COLORS)], _DASHES[(index + index // 12) % len(_DASHES)]
+        color = COLORS[index % len(COLORS)]
+        dash = _DASHES[(index + index // 12) % len(_DASHES)]
         ends.append((float(np.mean([run.final[metric] for run in finished])), name, color, dash))
         for axes, kind in ((left, "seconds" if is_timed else "rounds"), (right, "bytes")):
             x, values = _interpolated(finished, metric, kind)
-            low, high, mean = values.min(axis=0), values.max(axis=0), values.mean(axis=0)
+            low = values.min(axis=0)
+            high = values.max(axis=0)
+            mean = values.mean(axis=0)
             axes.fill_between(x, low, high, color=color, alpha=opacity, linewidth=0)
             axes.plot(x, mean, color=color, linestyle=dash)
     if is_timed and left.get_xlim()[1] > 0.1:  # an unlimited network takes no time
@@ -130,7 +134,8 @@ def _label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None
         return
     values, labels, colors, dashes = zip(*ends, strict=True)
     texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
-    extent, lines = axes.get_window_extent(), max(text.count("\n") + 1 for text in texts)
+    extent = axes.get_window_extent()
+    lines = max(text.count("\n") + 1 for text in texts)
     inch = axes.figure.dpi / extent.width
     pitch = _LINE_INCHES * axes.figure.dpi / extent.height * lines
     points = axes.transData.transform([(1.0, value) for value in values])
@@ -201,7 +206,8 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
     longest = max(len(line) for column in columns for line in column.splitlines())
     is_dense = len(columns) > 8  # then use small cells and vertical labels
     width = 0.42 if is_dense else max(1.0, 0.2 + 0.08 * longest)
-    row_height, title_height = 0.25 if is_dense else 0.4, 0.3
+    row_height = 0.25 if is_dense else 0.4
+    title_height = 0.3
     height = row_height * len(cells.table) + title_height * (len(panels) - 1)
     with drawing(width * len(columns), height) as figure:
         grid = figure.subplots(len(panels), 1, sharex=True, squeeze=False)[:, 0]
@@ -211,7 +217,8 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
         shades = _shades(cells)
         formats = {column: cells.format(column) for column in cells.columns}
         for axes, (title, panel) in zip(grid, panels.items(), strict=True):
-            own, shades = shades[: len(panel)], shades[len(panel) :]
+            own = shades[: len(panel)]
+            shades = shades[len(panel) :]
             axes.imshow(own, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
             axes.grid(visible=False)
             axes.set_title(title)
@@ -247,7 +254,8 @@ def draw_points(cells: Cells) -> StyledFigure:
 
     Accuracies use a logit scale, on which halving the error rate is about the same step everywhere.
     """
-    count, height = len(cells.columns), 0.5 + 0.26 * len(cells.table)
+    count = len(cells.columns)
+    height = 0.5 + 0.26 * len(cells.table)
     with _row_panels(4.0 * count, height, cells.table, count, 0.08) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
             value = cells.value_of(column)
@@ -282,7 +290,8 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
             for layer, (label, color) in LAYERS.items():
                 if all(layer in run.bytes[way] for run in results.finished):
                     sizes = ([x.per_round(x.bytes[way][layer]) for x in of] for of in bars.values())
-                    ends, rows = np.array([*map(np.mean, sizes)]), range(len(bars))
+                    ends = np.array([*map(np.mean, sizes)])
+                    rows = range(len(bars))
                     drawn = axes.barh(rows, ends - below, 0.66, below, color=color, label=label)
                     below = ends
             axes.bar_label(drawn, [f"{end:,.0f}" for end in below], padding=4, color="#333333")
@@ -295,13 +304,16 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
 
 def draw_times(cells: Cells) -> StyledFigure:
     """Draw the time to the target as bars that are divided like the mean round."""
-    rows, count = np.arange(len(cells.table)), len(cells.columns)
-    width, height = 1 + 3.0 * max(count, 2), 1 + 0.36 * len(rows)
+    rows = np.arange(len(cells.table))
+    count = len(cells.columns)
+    width = 1 + 3.0 * max(count, 2)
+    height = 1 + 0.36 * len(rows)
     with _row_panels(width, height, cells.table, count, 0.14) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
             means = np.array([row[column].mean for row in cells.table.values()])
             shares = np.array([_shares(cells, labels, column) for labels in cells.table])
-            lengths, left = np.nan_to_num(means)[:, None] * shares, np.zeros(len(rows))
+            lengths = np.nan_to_num(means)[:, None] * shares
+            left = np.zeros(len(rows))
             for (part, color), length in zip(ROUND_PARTS.items(), lengths.T, strict=True):
                 axes.barh(rows, length, 0.66, left=left, color=color, label=part)
                 left = left + length

@@ -39,14 +39,16 @@ class Report:
 
     def __init__(self, results: StudyResults, command: str = "") -> None:
         require_free_axis_names(results.study.axes, results.metrics)
-        self.results, self._command = results, command
+        self.results = results
+        self._command = command
         self.claims = judge(results)
         self._held = f"{sum(x.holds for x in self.claims)} of {len(self.claims)} claims hold."
         self._choices = None if results.tuning is None else Choices(results.tuning)
         # The cells of each table, and the name of its figure (empty if it has none).
         self._tables: dict[Cells, str] = {}
         for number, options in enumerate(_with_success_rates(results), 1):
-            cells, suffix = Cells(results, options), "" if number == 1 else f"-{number}"
+            cells = Cells(results, options)
+            suffix = "" if number == 1 else f"-{number}"
             name = _figure_name(cells)
             self._tables[cells] = name and name + suffix
         axes = list(results.study.axes)
@@ -83,7 +85,8 @@ class Report:
     def figure(self, name: str) -> StyledFigure:
         if name not in self.figures:
             raise unknown("figure", name, self.figures)
-        study, (caption, draw) = self.results.study, self.figures[name]
+        study = self.results.study
+        (caption, draw) = self.figures[name]
         figure = draw()
         figure.add_heading(study.title or study.name, f"{caption}\n{tables.conditions(study)}.")
         return figure
@@ -92,7 +95,8 @@ class Report:
     def figures(self) -> dict[str, tuple[str, Callable[[], StyledFigure]]]:
         """The caption of each figure and the function that draws it, by the stem of its file."""
         figures: dict[str, tuple[str, Callable[[], StyledFigure]]] = {}
-        results, count = self.results, len(self.results.study.seeds)
+        results = self.results
+        count = len(self.results.study.seeds)
         for cells, name in self._tables.items():
             if name:
                 draw, legend = _TABLE_FIGURES[name.partition("-")[0]]
@@ -219,7 +223,8 @@ class Report:
 
 def _figure_name(cells: Cells) -> str:
     """The key of a table's figure in `_TABLE_FIGURES`; empty if it has none."""
-    options, is_timed = cells.options, any(run.round_seconds for run in cells.results.finished)
+    options = cells.options
+    is_timed = any(run.round_seconds for run in cells.results.finished)
     is_plain = not (options.form or options.worst or options.mean) and len(cells.values) == 1
     if is_timed and is_plain and cells.at == "seconds" and cells.target is not None:
         return "time"
@@ -242,7 +247,8 @@ def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
 
 def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
     """The class counts for the first seed, by the labels of the axes that change [problem]."""
-    study, panels = results.study, {}
+    study = results.study
+    panels = {}
     axes = [axis for axis, of in study.axes.items() if any("problem" in x for x in of.values())]
     for variant in study.variants():
         title = ", ".join([*(variant.labels[axis] for axis in axes), f"seed {study.seeds[0]}"])

@@ -70,7 +70,8 @@ def value_name(value: str) -> str:
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
-    options, count = cells.options, len(cells.results.study.seeds)
+    options = cells.options
+    count = len(cells.results.study.seeds)
     text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
     error = f" ± {options.error}" * with_error
     return text + (f": mean{error} over {count} seeds." if count > 1 else ", for a single seed.")
@@ -98,7 +99,8 @@ def conditions(study: Study) -> str:
 
 
 def caption(cells: Cells, mark: str = "Bold") -> str:
-    text, is_comparison = measured(cells), len(cells.table) > 1
+    text = measured(cells)
+    is_comparison = len(cells.table) > 1
     if is_comparison:
         text += f" {mark}: best in its column."
     if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:

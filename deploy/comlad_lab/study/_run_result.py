@@ -264,7 +264,8 @@ class Evaluations:
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
         self._add_sites(record.sites)  # they describe the model before the round
-        ways, uplink = totals.bytes.values(), totals.bytes["up"]["message"]
+        ways = totals.bytes.values()
+        uplink = totals.bytes["up"]["message"]
         traffic = sum(way.get("link", way.get("tcp", way["message"])) for way in ways)
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._last = totals.rounds, totals.metrics, uplink, seconds, traffic
@@ -281,7 +282,8 @@ class Evaluations:
         of_sites = {rounds: point[1] for rounds, point in self._of_sites.items()}
         points = self._of_server or [point for point in self._of_sites.values() if point[0]]
         points = [(0, metrics_from_json(summary["initial"]), 0, 0.0, 0), *points]
-        network, audit = summary.get("network", {}), summary.get("audit", {})
+        network = summary.get("network", {})
+        audit = summary.get("audit", {})
         warnings = [*summary.get("weights", {}).get("warnings", ()), *summary.get("warnings", ())]
         return RunResult.of_curve(
             [(p[0], {**p[1], **of_sites.get(p[0], {})}, *p[2:]) for p in points],
@@ -304,7 +306,8 @@ class Evaluations:
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
-    run, evaluations = RunReader(directory), Evaluations()
+    run = RunReader(directory)
+    evaluations = Evaluations()
     for record in run.read():
         evaluations.add(record, run.totals)
     with reading(directory / "summary.json"):

@@ -61,7 +61,9 @@ class Runner:
     """Runs the experiments of a study; raises ConfigError if none of its variants is valid."""
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
-        self._study, self._options, self._directory = study, options, out / "runs"
+        self._study = study
+        self._options = options
+        self._directory = out / "runs"
         if study.engine == "processes":
             check_platform()
         if options.on is not None and study.engine == "processes":
@@ -82,7 +84,8 @@ class Runner:
         self.jobs = [job for jobs in self._planned.values() for job in jobs]
 
     def _plan(self, variant: Variant, seed: int) -> RunJob:
-        study, engine = self._study, self._study.engine
+        study = self._study
+        engine = self._study.engine
         name = f"{variant}, seed {seed}"
         tables, data = study.run_of(variant, seed)
         experiment, fedbuff = read_variant(tables, study.directory, engine)
@@ -157,7 +160,8 @@ class Runner:
             check_requirements()
         with writing(self._directory):  # fail before anything is computed
             self._directory.mkdir(parents=True, exist_ok=True)
-        results, total = {}, finished + len(jobs)
+        results = {}
+        total = finished + len(jobs)
         bar = None if self._options.hidden else progress_bar(total)
         with bar or nullcontext(lambda done, text: None) as show:
             show(finished, "runs")

@@ -83,7 +83,8 @@ def with_strongest_attacks(
         step(partial(_Method.next_generation, count=min(_GENERATION, search.budget - spent)))
     step(_Method.finalists, search.seeds)
 
-    chosen, trials = dict(study.chosen), list[Trial]()
+    chosen = dict(study.chosen)
+    trials = list[Trial]()
     for method in methods:
         winners = method.winners()
         for label, winner in winners.items():
@@ -100,7 +101,8 @@ class _Method:
     """The state of the search against one method, with its own random stream."""
 
     def __init__(self, study: Study, variant: Variant) -> None:
-        self.variant, self._study = variant, study
+        self.variant = variant
+        self._study = study
         self.trials: dict[str, Trial] = {}
         self._rng = np.random.default_rng(0)
 
@@ -167,9 +169,11 @@ class _Method:
 
 def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
     """Randomly mutate the real-valued and categorical parameters of an attack."""
-    hints, changes = get_type_hints(type(attack)), dict[str, Any]()
+    hints = get_type_hints(type(attack))
+    changes = dict[str, Any]()
     for name in (field.name for field in fields(attack)):
-        value, hint = getattr(attack, name), hints[name]
+        value = getattr(attack, name)
+        hint = hints[name]
         if isinstance(attack, Shift) and name in Shift.DIRECTIONS:
             if rng.random() < 0.4:
                 changes[name] = round(value + rng.normal(0.2, 0.5), 1)
@@ -185,7 +189,8 @@ def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
 
 def _random_schedule(rounds: int, rng: Generator) -> Tables:
     """A late start, a burst of three rounds, or rare attacks throughout the run."""
-    first, probability = int(rng.integers(rounds)), round(10 ** rng.uniform(-2, -0.3), 2)
+    first = int(rng.integers(rounds))
+    probability = round(10 ** rng.uniform(-2, -0.3), 2)
     burst = {"first": first, "last": first + 2}
     schedules: Sequence[Tables] = {"first": first}, burst, {"probability": probability}
     return schedules[int(rng.integers(len(schedules)))]

@@ -28,9 +28,11 @@ class Choices:
     """
 
     def __init__(self, grid: StudyResults) -> None:
-        study, tune = grid.study, grid.study.tune
+        study = grid.study
+        tune = grid.study.tune
         assert tune is not None
-        self.grid, self.axis = grid, tune.axis
+        self.grid = grid
+        self.axis = tune.axis
         table = study.tables[0]
         others = [axis for axis in study.axes if axis != tune.axis]
         self.mean = [table.mean] if table.mean and tune.worst is None else []

@@ -96,7 +96,8 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
     """`RunResult.bits`: per model parameter, even if the coding makes the vectors longer."""
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
-    dimension, compressor = prepared.objective.dimension, prepared.experiment.compressor
+    dimension = prepared.objective.dimension
+    compressor = prepared.experiment.compressor
     sent = result.per_round(8 * result.bytes["up"]["payload"])
     if not isinstance(compressor, HasErrorBounds):
         return sent / dimension, math.nan
@@ -105,7 +106,8 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
 
 def _simulate(prepared: Prepared) -> RunResult:
     simulation = Simulation(prepared)
-    session, evaluations = simulation.session, Evaluations()
+    session = simulation.session
+    evaluations = Evaluations()
     try:
         while not session.is_over:
             started = time.perf_counter()
@@ -143,7 +145,8 @@ def worker_processes(count: int) -> Iterator[Submit]:
     Each process has its own pool, because all jobs of a pool fail if one of its processes dies.
     The processes are terminated immediately if the block raises.
     """
-    cores, is_terminated = usable_cores(), Event()
+    cores = usable_cores()
+    is_terminated = Event()
     shares = iter([cores[i::count] or [cores[i % len(cores)]] for i in range(count)])
     foreign = set(multiprocessing.active_children())  # started by the calling program
     own = local()  # each thread drives one process
@@ -183,7 +186,8 @@ def worker_processes(count: int) -> Iterator[Submit]:
 def _main_hidden() -> Iterator[None]:
     """Stop spawned processes from rerunning the main script, which may lack a `__main__` guard."""
     with _MAIN_LOCK:
-        main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+        main = sys.modules["__main__"]
+        sys.modules["__main__"] = ModuleType("__main__")
         try:
             yield
         finally:

@@ -25,7 +25,8 @@ _POLL_S = 0.2
 _MAX_DEVICES = 100
 _SECRET = "not possible: the privacy noise is secret"
 # The reasons kept in report.json and report.txt. An attacker can cause any number of them.
-_MAX_REASONS, _PRINTED_REASONS = 50, 12
+_MAX_REASONS = 50
+_PRINTED_REASONS = 12
 
 Reason = dict[str, Any]  # an entry of "reasons" in report.json
 
@@ -41,9 +42,11 @@ def report(
     if not (directory / "rounds.jsonl").exists():
         message = f"{directory} is not a run directory: it has no rounds.jsonl"
         raise ConfigError(message, code="unreadable")
-    run, out = RunReader(directory), out or directory
+    run = RunReader(directory)
+    out = out or directory
     reasons = _count_reasons(run.read())
-    summary, status = run.ended(), run.status()
+    summary = run.ended()
+    status = run.status()
     is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
     replayed = replay_run(run, data) if replay and not is_secret else None
     outcome = _SECRET if replayed is None else str(replayed)
@@ -108,7 +111,8 @@ def _text(
 def _bytes_table(summary: Mapping[str, Any]) -> Table:
     """The traffic of all devices by layer and direction: in total, and per round and device."""
     divisor = summary["rounds"] * devices_in_a_round(summary)
-    setup, unfinished = summary.get("setup", {}), summary.get("unfinished", {}).get("bytes", {})
+    setup = summary.get("setup", {})
+    unfinished = summary.get("unfinished", {}).get("bytes", {})
     rows = []
     for layer in summary["bytes"]["up"]:
         row = [layer]

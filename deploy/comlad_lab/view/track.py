@@ -112,14 +112,17 @@ def _grouped(name: str) -> str:
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
     """Yield the metrics of each round once, even if a resumed run repeats some rounds."""
-    closed, seconds, is_over = 0, 0.0, False
+    closed = 0
+    seconds = 0.0
+    is_over = False
     while not is_over:
         is_over = wait_for_end(_POLL_S)  # check before reading, so that no final round is missed
         for record in run.read():
             if record.round >= closed:
                 if record.sites:  # they describe the model before the round
                     yield {"rounds": closed, "seconds": seconds, **site_metrics(record.sites)}
-                closed, seconds = record.round + 1, run.totals.seconds
+                closed = record.round + 1
+                seconds = run.totals.seconds
                 yield run.totals.row(record)
     if (final := run.totals.sites) and final["rounds"] == closed:
         yield {"rounds": closed, "seconds": seconds, **site_metrics(final["metrics"])}

@@ -37,7 +37,8 @@ _METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
 # STOPPED is not final: another server may resume the run.
 _FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
 # The time limits of --once: for an answer to begin, and for a large status to arrive.
-_ONCE_TIMEOUT_S, _ONCE_STATUS_S = 5.0, 120.0
+_ONCE_TIMEOUT_S = 5.0
+_ONCE_STATUS_S = 120.0
 _LINE_INTERVAL_S = 2.0
 
 _STATE_COLORS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
@@ -116,14 +117,16 @@ def _read_status(response: pb.WatchResponse) -> RunStatus:
 
 def line_printer(as_json: bool) -> Show:
     """Print every status as JSON, or a line every two seconds and when the run's state changes."""
-    due, state = 0.0, None
+    due = 0.0
+    state = None
 
     def show(status: RunStatus | None) -> None:
         nonlocal due, state
         if status is None:  # the lost connection is already logged
             state = None
         elif as_json or status.state != state or time.monotonic() >= due:
-            due, state = time.monotonic() + _LINE_INTERVAL_S, status.state
+            due = time.monotonic() + _LINE_INTERVAL_S
+            state = status.state
             print(json.dumps(status.to_json()) if as_json else status_line(status), flush=True)
 
     return show

@@ -69,7 +69,8 @@ class ScriptProcess:
 
     def welcome(self, stage: ScriptUpdate, device: int, key: bytes, rounds: int) -> None:
         """Let the script compare its model with the server's; raises ScriptError on a mismatch."""
-        objective, seed = cast("ExternalObjective", stage.objective), int.from_bytes(key[:4])
+        objective = cast("ExternalObjective", stage.objective)
+        seed = int.from_bytes(key[:4])
         weighs = weights_by_samples(objective.problem)
         fields = {"layout": objective.layout.to_json(), "weighs": weighs}
         if self._welcome is None:
@@ -83,7 +84,8 @@ class ScriptProcess:
     def start(self, round: int, plan_id: int, model: Array, buffers: Array) -> None:
         self.initial = None
         if self._task != (round, plan_id):
-            self._task, self._result = (round, plan_id), None
+            self._task = (round, plan_id)
+            self._result = None
             self._send("round", model, buffers, number=round)
 
     def result(self) -> ScriptResult:
@@ -95,7 +97,8 @@ class ScriptProcess:
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
         if self._task is not None:
             self.result()
-        self.has_final_model, self._result = not self.failure.done(), None
+        self.has_final_model = not self.failure.done()
+        self._result = None
         self._send("final", model, buffers)
         return self.result().metrics
 

@@ -83,7 +83,8 @@ class Run:
     """
 
     def __init__(self, model: Any, keep_local: list[str], options: Mapping[str, Any]) -> None:
-        self._model, self._keep_local = model, keep_local
+        self._model = model
+        self._keep_local = keep_local
         self._round: Round | None = None
         self._final_metrics: dict[str, float] | None = None  # None until the last round is over
         self._samples: int | None = None
@@ -97,7 +98,8 @@ class Run:
             self.device_count: int = welcome["device_count"]
             self.rounds: int = welcome["rounds"]
             self.seed: int = welcome["seed"]
-            self._layout, self._is_weighted = Layout.from_json(welcome["layout"]), welcome["weighs"]
+            self._layout = Layout.from_json(welcome["layout"])
+            self._is_weighted = welcome["weighs"]
             tensors.check(self._layout)
             for warning in _layout_warnings(tensors, self._layout):
                 logger.warning("comlad: device %d: %s", self.device, warning)
@@ -117,7 +119,8 @@ class Run:
         if self._final_metrics is not None:
             raise StopIteration
         event, fields, (model, buffers) = self._receive()
-        tensors, layout = self._tensors(), self._layout
+        tensors = self._tensors()
+        layout = self._layout
         tensors.load(layout.parameters, model)
         tensors.load(layout.buffers, buffers)
         if event == "final":
@@ -185,8 +188,11 @@ class Round:
     """
 
     def __init__(self, run: Run, number: int, start: Array) -> None:
-        self._run, self._start, self._metrics = run, start, dict[str, float]()
-        self.number, self.is_open = number, True
+        self._run = run
+        self._start = start
+        self._metrics = dict[str, float]()
+        self.number = number
+        self.is_open = True
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Report named numbers, such as the accuracy of the global model on a local test set."""
@@ -204,7 +210,9 @@ class Round:
                 "samples", where the first count is the device's weight for the whole run.
         """
         self._require_open("send")
-        run, layout, tensors = self._run, self._run._layout, self._run._tensors()
+        run = self._run
+        layout = self._run._layout
+        tensors = self._run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
         change = tensors.read_into(layout.parameters, self._start.copy())
         with np.errstate(over="ignore", invalid="ignore"):
@@ -226,13 +234,16 @@ class Round:
         self._reply()
 
     def _reply(self, *vectors: Array, **fields: Any) -> None:
-        self.is_open, self._start = False, np.empty(0)
+        self.is_open = False
+        self._start = np.empty(0)
         self._run._send("reply", *vectors, metrics=self._metrics, **fields)
 
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
         require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
-        count, earlier, self._run._samples = int(samples), self._run._samples, samples
+        count = int(samples)
+        earlier = self._run._samples
+        self._run._samples = samples
         if earlier not in (None, count):
             change = f"samples changed from {earlier} to {count}"
             self._warn(f"{change}, but only the first count is used")

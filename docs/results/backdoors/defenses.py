@@ -33,7 +33,8 @@ class ClippingWithNoise(_AnyCount):
     def __call__(self, vectors: Vectors, context: Context) -> NDArray[np.float64]:
         vectors = vectors.astype(np.float64)
         norms = np.linalg.norm(vectors, axis=1)
-        bound, admitted = float(np.median(norms)), self.admitted(vectors)
+        bound = float(np.median(norms))
+        admitted = self.admitted(vectors)
         factors = admitted * np.minimum(norms, bound) / np.where(norms > 0, norms, 1)
         noise = context.rng.normal(0, self.noise * bound, vectors.shape[1])
         return np.asarray(factors @ vectors / admitted.sum() + noise)
@@ -52,7 +53,8 @@ class Flame(ClippingWithNoise):
 
     def admitted(self, vectors: Vectors) -> NDArray[np.bool_]:
         norms = np.linalg.norm(vectors, axis=1, keepdims=True)
-        units, groups = vectors / np.where(norms > 0, norms, 1), np.arange(len(vectors))
+        units = vectors / np.where(norms > 0, norms, 1)
+        groups = np.arange(len(vectors))
         first, second = np.triu_indices(len(vectors), 1)
         members = groups == 0
         for pair in np.argsort(-(units @ units.T)[first, second], kind="stable"):

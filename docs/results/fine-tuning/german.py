@@ -10,7 +10,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 # Of Debian's package debian-reference-de.
 MANUAL = "/usr/share/debian-reference/debian-reference.de.txt.gz"
 MODEL = "EleutherAI/pythia-14m"
-LENGTH, HELD_OUT = 64, np.s_[::20]
+LENGTH = 64
+HELD_OUT = np.s_[::20]
 
 
 def main(out: Path) -> None:

@@ -19,7 +19,8 @@ _LAST_VIEW_S = 5.0
 
 
 def main(link: socket.socket, listener: str) -> None:
-    earliest_exit, run = time.monotonic() + _MIN_LIFETIME_S, RunLink(link)
+    earliest_exit = time.monotonic() + _MIN_LIFETIME_S
+    run = RunLink(link)
     settings = run.settings
     directory = settings["run"] and Path(settings["run"])
     server = DashboardServer(

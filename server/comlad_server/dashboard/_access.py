@@ -85,7 +85,8 @@ class TlsKeys:
             if not self._seen:
                 raise
             return
-        self._context, self._seen = context, times
+        self._context = context
+        self._seen = times
 
 
 def _equal(one: str, other: str) -> bool:

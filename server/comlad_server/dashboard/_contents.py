@@ -88,7 +88,8 @@ class RunContents:
             elif run.totals.sites.get("rounds") == run.totals.rounds:  # the final model
                 self._add_sites(run.totals.sites["metrics"])
             # Parse only [devices]: other components may require PyTorch.
-            devices, seed = read_fields(Devices, run.experiment["devices"]), run.experiment["seed"]
+            devices = read_fields(Devices, run.experiment["devices"])
+            seed = run.experiment["seed"]
             return {
                 "experiment": run.experiment,
                 "byzantine": None if devices.redraw else sorted(byzantine_devices(devices, seed)),
@@ -100,7 +101,8 @@ class RunContents:
             }
 
     def _clear(self) -> None:
-        self._evaluated, self._sites = Curve(), Curve()
+        self._evaluated = Curve()
+        self._sites = Curve()
         self._axes = dict.fromkeys(_AXES, 0.0)  # after the last round
         self._replies = deque[ReplyMeasures](maxlen=_MEAN_ROUNDS)
 
@@ -134,7 +136,8 @@ class Curve:
     def add(self, row: _Row, metrics: Collection[str]) -> None:
         """Add the next round; `metrics` names the values that come from an evaluation."""
         if metrics and not self._metrics:  # drop the rounds before the first evaluation
-            self._rows, self._width = [], 1
+            self._rows = []
+            self._width = 1
         if metrics or not self._metrics:
             self._metrics = tuple(metrics)
             self._rows.append(row)

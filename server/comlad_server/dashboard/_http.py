@@ -53,8 +53,11 @@ class DashboardServer:
         keys: TlsKeys | None = None,
         is_healthy: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._document, self._views = document, views
-        self._access, self._keys, self._is_healthy = access, keys, is_healthy
+        self._document = document
+        self._views = views
+        self._access = access
+        self._keys = keys
+        self._is_healthy = is_healthy
         self.streams = 0  # open event streams
         self.has_shown_end = threading.Event()  # set when a browser has received the final view
 
@@ -81,7 +84,8 @@ class DashboardServer:
 
     async def _accept(self, listener: socket) -> None:
         """Accept connections; at the limit, drop the oldest one that has not sent its request."""
-        loop, server = asyncio.get_running_loop(), web.Server(self._respond)
+        loop = asyncio.get_running_loop()
+        server = web.Server(self._respond)
         listener.setblocking(False)
         connections: list[_Connection] = []
         try:
@@ -162,12 +166,14 @@ class DashboardServer:
         response.force_close()
         self.streams += 1
         try:
-            seen, update = 0, await asyncio.to_thread(view.next)
+            seen = 0
+            update = await asyncio.to_thread(view.next)
             await response.prepare(request)
             with suppress(Exception):  # too late for a status code; the browser asks again
                 while request.method == "GET":
                     client.restart_timer()
-                    is_new, seen = update.number != seen, update.number
+                    is_new = update.number != seen
+                    seen = update.number
                     await response.write(b"data: %b\n\n" % update.text if is_new else b":\n\n")
                     if update.is_last:
                         await response.write_eof()
@@ -186,7 +192,9 @@ class _Connection(web.RequestHandler):
     def __init__(self, server: web.Server, client: socket, keys: TlsKeys | None) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(server, loop=loop, max_field_size=_MAX_REQUEST_BYTES)
-        self.client, self.has_request, self._received = client, False, 0
+        self.client = client
+        self.has_request = False
+        self._received = 0
         self.timer = loop.call_later(_TIMEOUT_S, self.drop)
         context = None if keys is None else keys.context()
         handshake = loop.connect_accepted_socket(lambda: self, client, ssl=context)

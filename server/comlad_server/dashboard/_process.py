@@ -32,7 +32,8 @@ _WILDCARDS = ("0.0.0.0", "[::]")
 # Time allowed after the run, for slow browsers and for writing dashboard.html.
 _END_S = 60.0
 # The timeout of a status request, and the minimum interval between two requests.
-_ANSWER_S, _INTERVAL_S = 2.0, 0.5
+_ANSWER_S = 2.0
+_INTERVAL_S = 0.5
 
 
 class Dashboard:
@@ -46,7 +47,8 @@ class Dashboard:
         self.check_platform()
         check_address("--dashboard", address)
         self._listener = listening(address)
-        host, port = address.rpartition(":")[0], self._listener.getsockname()[1]
+        host = address.rpartition(":")[0]
+        port = self._listener.getsockname()[1]
         is_open = is_public or is_loopback(address)
         token = "" if is_open else secrets.token_urlsafe(16)
         # The cookie's name includes the port, because all ports of a host share their cookies.
@@ -110,7 +112,8 @@ class Dashboard:
     def end(self, at_once: bool = False) -> None:
         """Show the end and write dashboard.html; `at_once` skips the wait for a starting browser."""
         self._listener.close()
-        self._is_over, self._exit_now = True, at_once
+        self._is_over = True
+        self._exit_now = at_once
         if self._process is not None:
             self._process.end(_END_S)
 
@@ -136,12 +139,14 @@ class RunLink:
     """The dashboard's end of the connection to the run."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._lines = connection, connection.makefile("rb")
+        self._socket = connection
+        self._lines = connection.makefile("rb")
         self.settings = json.loads(self._lines.readline())  # see `Dashboard.start`
         self.is_over = threading.Event()
         self.exit_now = True  # do not wait for a browser to show the final view
         self._state: dict[str, Any] = {"is_healthy": True, "status": None}
-        self._asked_s, self._answered = -math.inf, threading.Event()
+        self._asked_s = -math.inf
+        self._answered = threading.Event()
 
     def follow(self) -> None:
         with suppress(ConnectionError):

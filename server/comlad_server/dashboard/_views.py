@@ -43,7 +43,8 @@ class Views:
     def __init__(
         self, root: Path, run: Path | None, status: Status, is_over: threading.Event
     ) -> None:
-        self._root, live = root.resolve(), run and run.resolve()
+        self._root = root.resolve()
+        live = run and run.resolve()
         # A live run may be in a large directory such as /tmp, so only its siblings are listed.
         self._depth = _MAX_DEPTH if run is None else 1
         self._lock = threading.Lock()
@@ -96,7 +97,9 @@ class Views:
 
 class RunView:
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
-        self._id, self._status, self._is_over = id, status, is_over
+        self._id = id
+        self._status = status
+        self._is_over = is_over
         self._contents = RunContents(directory)
         self._lock = threading.Lock()
         self._next_refresh_s = -math.inf
@@ -109,7 +112,8 @@ class RunView:
         while True:
             with self._lock:
                 self._refresh()
-                update, next_refresh_s = self._update, self._next_refresh_s
+                update = self._update
+                next_refresh_s = self._next_refresh_s
             now = time.monotonic()
             if update.number != seen or update.is_last or now >= end:
                 return update
@@ -124,13 +128,15 @@ class RunView:
         return entry | {"closed": status["closed_rounds"]}
 
     def _refresh(self) -> None:
-        started_s, is_last = time.monotonic(), self._is_over.is_set()
+        started_s = time.monotonic()
+        is_last = self._is_over.is_set()
         if started_s < self._next_refresh_s and is_last == self._update.is_last:
             return
         self._view = {"id": self._id, **self._contents.view(self._status())}
         text = json.dumps(self._view).encode()
         number = self._update.number + (text != self._update.text)
-        self._update, self._next_refresh_s = Update(number, text, is_last), _next_refresh(started_s)
+        self._update = Update(number, text, is_last)
+        self._next_refresh_s = _next_refresh(started_s)
 
 
 def _next_refresh(started_s: float) -> float:

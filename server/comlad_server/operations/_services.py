@@ -27,7 +27,8 @@ from comlad_server.operations._tracker import StatusTracker
 _MAX_WATCHERS = 16
 # The minimum interval between two messages to a watcher. It grows with a status above this size
 # (about 1,000 devices), because encoding blocks the event loop: for 0.2 s with 10,000 devices.
-_INTERVAL_S, _LARGE_STATUS_BYTES = 0.5, 400_000
+_INTERVAL_S = 0.5
+_LARGE_STATUS_BYTES = 400_000
 # Time that watchers get to read the last message.
 _FINISH_S = 1.0
 
@@ -49,8 +50,11 @@ class Operations:
         dashboard: Dashboard | None,
         observers: Iterable[Observer],
     ) -> None:
-        self._options, self._tracker, self._peers = options, tracker, peers
-        self._watch, self._health = WatchService(tracker, peers), HealthService()
+        self._options = options
+        self._tracker = tracker
+        self._peers = peers
+        self._watch = WatchService(tracker, peers)
+        self._health = HealthService()
         self._dashboard = dashboard
         self._is_healthy = False  # whether devices can connect
         self._metrics: str | None = None  # the address
@@ -86,7 +90,8 @@ class Operations:
         if (dashboard := self._dashboard) is None:
             yield
             return
-        status, directory = self._tracker.status, self._options.out
+        status = self._tracker.status
+        directory = self._options.out
         dashboard.start(directory, None, lambda: status().to_json(), lambda: self._is_healthy)
         self.observe({"event": "dashboard", "url": dashboard.url})
         try:
@@ -123,7 +128,8 @@ class WatchService:
     """
 
     def __init__(self, tracker: StatusTracker, peers: Peers) -> None:
-        self._tracker, self._peers = tracker, peers
+        self._tracker = tracker
+        self._peers = peers
         self._watchers: set[asyncio.Task[Any]] = set()
         self._run_is_over = asyncio.Event()
         self._encoded = -1, b""  # the change count, and the status at that count

@@ -26,9 +26,12 @@ class StatusTracker:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.changes = 0  # the number of events; the status changes only when this does
-        self._clock, self._lock = clock, threading.Lock()
-        self._name, self._rounds = experiment.name, experiment.rounds
-        self._state, self._reason = RunState.WAITING, ""
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._name = experiment.name
+        self._rounds = experiment.rounds
+        self._state = RunState.WAITING
+        self._reason = ""
         # Separate from the session's totals, which change without holding the lock.
         self._totals = Totals(experiment.devices.count)
         self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}

@@ -57,13 +57,15 @@ class TestAggregate:
             assert result.dtype == np.float64
 
     def test_draws_anew_in_every_call_unless_given_a_seed(self) -> None:
-        vectors, rule = random_vectors(10), {"kind": "krum", "before": [{"kind": "bucketing"}]}
+        vectors = random_vectors(10)
+        rule = {"kind": "krum", "before": [{"kind": "bucketing"}]}
 
         assert len({aggregate(vectors, rule, f=1).tobytes() for _ in range(20)}) > 1
         assert len({aggregate(vectors, rule, f=1, rng=3).tobytes() for _ in range(3)}) == 1
 
     def test_starts_centered_clipping_at_the_previous_aggregate(self) -> None:
-        vectors, rule = random_vectors(), CenteredClipping(radius=0.1, iterations=1)
+        vectors = random_vectors()
+        rule = CenteredClipping(radius=0.1, iterations=1)
 
         result = aggregate(vectors, rule, f=2, previous=[100] * 5)
 
@@ -217,7 +219,8 @@ def test_gives_a_coordinate_wise_aggregator_one_block_at_a_time() -> None:
 
 
 def test_passes_device_ids_on_unless_vectors_are_merged() -> None:
-    recorder, vectors = Recorder(), fresh_rng().normal(0, 1, (6, 3))
+    recorder = Recorder()
+    vectors = fresh_rng().normal(0, 1, (6, 3))
     devices = tuple(range(6))
 
     Aggregation(recorder, (NNM, Clipping(1.0)))(vectors, Context(1, fresh_rng(), devices))

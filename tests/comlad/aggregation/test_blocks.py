@@ -35,7 +35,8 @@ class TestLargeVectors:
         self, table: dict[str, Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         vectors = fresh_rng().standard_normal((10, _LARGE // 10 + 1), dtype=np.float32)
-        rule, results = Aggregation.from_table(table), set()
+        rule = Aggregation.from_table(table)
+        results = set()
 
         for cores in (1, 2, 5):
             affinity = set(range(cores))

@@ -16,7 +16,8 @@ def caf_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float
         around = vectors - mean
         values, bases = np.linalg.eigh((weights * around.T) @ around / weights.sum())
         if values[-1] < least:
-            least, best = values[-1], mean
+            least = values[-1]
+            best = mean
         along = (around @ bases[:, -1]) ** 2
         weights = weights * np.clip(1 - along / along[weights > 0].max(), 0, 1)
     return best

@@ -51,7 +51,8 @@ def test_covers_cycles(sizes: tuple[int, ...]) -> None:
     matrix = np.zeros((sum(sizes), sum(sizes)), dtype=bool)
     for start, size in zip(np.cumsum((0, *sizes)), sizes, strict=False):
         for step in range(size):
-            i, j = start + step, start + (step + 1) % size
+            i = start + step
+            j = start + (step + 1) % size
             matrix[i, j] = matrix[j, i] = True
     least = sum((size + 1) // 2 if size > 2 else 1 for size in sizes)
 

@@ -51,7 +51,8 @@ def test_reduces_a_part_of_every_sorted_column() -> None:
 @pytest.mark.parametrize("rule", [TrimmedMean(1), Median(), MeanAroundMedian(), Phocas(), Mean()])
 def test_does_not_overwrite_a_block(rule: Any, n: int) -> None:
     block = fresh_rng(n).normal(0, 1, (n, WIDE))
-    before, column_reducer = block.copy(), rule.column_reducer(n, 1)
+    before = block.copy()
+    column_reducer = rule.column_reducer(n, 1)
 
     column_reducer(block)
 

@@ -85,7 +85,8 @@ def test_sorts_equal_values_and_zeros_of_both_signs(kind: str, width: int) -> No
     "table", [each for each in WEIGHTED if Aggregation.of(each).kappa(100, 18) < 1e9], ids=name_of
 )
 def test_keeps_its_kappa_although_most_devices_are_byzantine(table: dict[str, Any]) -> None:
-    honest, weights = random_vectors(3), [40, 30, 12] + [3] * 6
+    honest = random_vectors(3)
+    weights = [40, 30, 12] + [3] * 6
     mean = np.average(honest, axis=0, weights=weights[:3])
     variance = np.average(((honest - mean) ** 2).sum(axis=1), weights=weights[:3])
 

@@ -65,7 +65,8 @@ def test_refuses_vectors_half_of_which_overflow() -> None:
 
 @pytest.mark.parametrize(("n", "dimension"), [(1, 1), (16, 3), (17, 16_384), (50, 40_000)])
 def test_squared_distances_agree_with_numpy(n: int, dimension: int) -> None:
-    vectors, point = fresh_rng(n).normal(5, 1, (n, dimension)), fresh_rng(1).normal(5, 1, dimension)
+    vectors = fresh_rng(n).normal(5, 1, (n, dimension))
+    point = fresh_rng(1).normal(5, 1, dimension)
 
     squares = squared_distances_to(vectors, point)
 
@@ -99,9 +100,11 @@ def test_squared_distances_to_a_mean_follow_from_inner_products() -> None:
 def test_rows_have_the_products_and_distances_of_their_matrix(n: int, dimension: int) -> None:
     matrix = fresh_rng(n).normal(0, 1, (n, dimension)).astype(np.float32)
     matrix[-1] *= 1e30  # its squares overflow in float32
-    rows, point = Rows([(None, row) for row in matrix], dimension, matrix.dtype), np.ones(dimension)
+    rows = Rows([(None, row) for row in matrix], dimension, matrix.dtype)
+    point = np.ones(dimension)
 
-    gram, squares = inner_products(rows), squared_distances_to(rows, point)
+    gram = inner_products(rows)
+    squares = squared_distances_to(rows, point)
 
     assert (gram == gram.T).all()
     np.testing.assert_allclose(gram, inner_products(matrix), rtol=1e-9)

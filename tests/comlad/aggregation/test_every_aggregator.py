@@ -96,7 +96,8 @@ class TestEveryAggregator:
     def test_does_not_depend_on_the_order_of_the_vectors(self, table: dict[str, Any]) -> None:
         if table["kind"] == "bulyan":
             return  # breaks the tie between the two vectors that are nearest to each other
-        rule, vectors = AGGREGATORS.read(table), random_vectors()
+        rule = AGGREGATORS.read(table)
+        vectors = random_vectors()
         order = fresh_rng().permutation(len(vectors))
 
         shuffled = rule(vectors[order], Context(2, fresh_rng(), devices=tuple(order)))
@@ -107,7 +108,8 @@ class TestEveryAggregator:
     def test_repeats_itself_and_does_not_change_the_vectors(
         self, table: dict[str, Any], dimension: int
     ) -> None:
-        rule, vectors = AGGREGATORS.read(table), random_vectors(dimension=dimension)
+        rule = AGGREGATORS.read(table)
+        vectors = random_vectors(dimension=dimension)
         vectors.flags.writeable = False
 
         first, second = (apply(rule, vectors, 2) for _ in range(2))
@@ -119,7 +121,8 @@ class TestEveryAggregator:
     def test_gives_the_same_for_float32_but_for_rounding(
         self, table: dict[str, Any], dimension: int
     ) -> None:
-        rule, vectors = AGGREGATORS.read(table), random_vectors(dimension=dimension)
+        rule = AGGREGATORS.read(table)
+        vectors = random_vectors(dimension=dimension)
         single = vectors.astype(np.float32)
         single.flags.writeable = False
 
@@ -167,7 +170,8 @@ class TestEveryPreAggregator:
     def test_does_not_depend_on_the_order_of_the_vectors(self, table: dict[str, Any]) -> None:
         if table["kind"] == "bucketing":
             return  # groups rows at random
-        preaggregator, vectors = PREAGGREGATORS.read(table), random_vectors()
+        preaggregator = PREAGGREGATORS.read(table)
+        vectors = random_vectors()
         order = fresh_rng().permutation(len(vectors))
 
         shuffled = preaggregator(vectors[order], context(2))
@@ -176,7 +180,8 @@ class TestEveryPreAggregator:
         assert np.sort(shuffled, axis=0) == pytest.approx(np.sort(mixed, axis=0), rel=1e-12)
 
     def test_repeats_itself_and_does_not_change_the_vectors(self, table: dict[str, Any]) -> None:
-        preaggregator, vectors = PREAGGREGATORS.read(table), random_vectors(30, 1500)
+        preaggregator = PREAGGREGATORS.read(table)
+        vectors = random_vectors(30, 1500)
         vectors.flags.writeable = False
 
         first, second = (preaggregator(vectors, context(2)) for _ in range(2))
@@ -185,7 +190,8 @@ class TestEveryPreAggregator:
         assert vectors.tobytes() == random_vectors(30, 1500).tobytes()
 
     def test_gives_float32_for_float32(self, table: dict[str, Any]) -> None:
-        preaggregator, vectors = PREAGGREGATORS.read(table), random_vectors(30, 1500)
+        preaggregator = PREAGGREGATORS.read(table)
+        vectors = random_vectors(30, 1500)
 
         mixed = preaggregator(vectors.astype(np.float32), context(2))
 
@@ -198,7 +204,8 @@ class TestEveryPreAggregator:
     def test_gives_the_same_to_an_aggregator_by_blocks(
         self, table: dict[str, Any], rule: str, n: int
     ) -> None:
-        vectors, preaggregator = random_vectors(n, 20_000), PREAGGREGATORS.read(table)
+        vectors = random_vectors(n, 20_000)
+        preaggregator = PREAGGREGATORS.read(table)
         f = preaggregator.output_counts(n, 2)[1]
 
         aggregate = apply(Aggregation.from_table({"kind": rule, "before": [table]}), vectors, 2)

@@ -28,7 +28,8 @@ def pull(vectors: NDArray[np.float64], z: NDArray[np.float64]) -> float:
 @pytest.mark.parametrize("steps", [1, 2, 10])
 def test_agrees_with_loops(n: int, dimension: int, steps: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
-    zero, median = np.zeros(dimension), np.median(vectors, axis=0)
+    zero = np.zeros(dimension)
+    median = np.median(vectors, axis=0)
 
     from_zero = GeometricMedian(steps, 0.1, "zero")(vectors, context(0))
     from_median = GeometricMedian(steps, 0.1)(vectors, context(0))

@@ -23,7 +23,8 @@ from comlad.aggregation import (
 from comlad.aggregation._distances import distance_blocks, inner_products
 
 Array = NDArray[Any]
-N, F = 1003, 200
+N = 1003
+F = 200
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 RULES = [NNM, "geometric-median", "krum", "multi-krum", "faba", "maximum-correntropy"]
 # Each maps standard normal vectors to the input, whose first F rows are Byzantine.
@@ -113,12 +114,14 @@ def test_agrees_with_the_whole_matrix(
 def test_breaks_ties_in_the_same_order_in_every_block(
     weights: Array | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    vectors, nnm = np.sign(normal(8)), NearestNeighborMixing()
+    vectors = np.sign(normal(8))
+    nnm = NearestNeighborMixing()
 
     def contexts(seed: int) -> Context:
         return Context(F, fresh_rng(seed), weights=weights)
 
-    mixed, reseeded = nnm(vectors, contexts(0)), nnm(vectors, contexts(1))
+    mixed = nnm(vectors, contexts(0))
+    reseeded = nnm(vectors, contexts(1))
     transformed = nnm.column_transform(vectors, contexts(0))(vectors)
 
     monkeypatch.setattr(_distances, "MANY", N)
@@ -139,7 +142,8 @@ def test_refuses_vectors_most_of_which_overflow() -> None:
 
 
 def test_reads_rows_from_their_receive_buffers() -> None:
-    vectors, aggregation = normal(101), Aggregation.of(NNM)
+    vectors = normal(101)
+    aggregation = Aggregation.of(NNM)
     rows = Rows([(None, vector) for vector in vectors], 101, vectors.dtype)
 
     result = aggregation.by_blocks(rows, context(F), np.empty(101))

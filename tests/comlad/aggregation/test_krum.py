@@ -28,7 +28,8 @@ def test_agrees_with_loops(n: int, f: int, dimension: int, kind: str) -> None:
         "whole numbers": fresh_rng(n).integers(0, 4, (n, dimension)).astype(float),
         "far from zero": 1e8 + fresh_rng(n).normal(0, 1, (n, dimension)),
     }[kind]
-    blanchard, allouah = ranking_by_loops(vectors, n - f - 2), ranking_by_loops(vectors, n - f - 1)
+    blanchard = ranking_by_loops(vectors, n - f - 2)
+    allouah = ranking_by_loops(vectors, n - f - 1)
     context = Context(f, InOrder())
 
     assert (Krum()(vectors, context) == vectors[blanchard[0]]).all()

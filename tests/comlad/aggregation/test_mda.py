@@ -16,11 +16,14 @@ def squares(vectors: NDArray[np.float64]) -> NDArray[np.float64]:
 
 def mda_by_search(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
     """The mean of the first of all subsets with the smallest diameter."""
-    distances, least, best = squares(vectors), np.inf, [0]
+    distances = squares(vectors)
+    least = np.inf
+    best = [0]
     for subset in itertools.combinations(range(len(vectors)), len(vectors) - f):
         diameter = distances[np.ix_(subset, subset)].max()
         if diameter < least * (1 - 1e-12):
-            least, best = diameter, list(subset)
+            least = diameter
+            best = list(subset)
     mean: NDArray[np.float64] = vectors[best].mean(axis=0)
     return mean
 
@@ -83,7 +86,8 @@ def test_searches_few_branches_under_attack(
 
     monkeypatch.setattr(Conflicts, "_cover", counted)
     honest = fresh_rng(1).normal(0, 1, (100 - f, dimension))
-    center, spread = honest.mean(axis=0), honest.std(axis=0)
+    center = honest.mean(axis=0)
+    spread = honest.std(axis=0)
     directions = fresh_rng(2).normal(0, 1, (f, dimension))
     directions /= np.linalg.norm(directions, axis=1)[:, None]
     on_sphere = honest / np.linalg.norm(honest, axis=1)[:, None]

@@ -122,7 +122,8 @@ def adversarial(n: int, f: int) -> Iterator[NDArray[np.float64]]:
             two_groups + rng.normal(0, 1e-3, (n - f, 4)),
             np.eye(n - f, 4),
         ):
-            center, spread = honest.mean(axis=0), honest.std(axis=0)
+            center = honest.mean(axis=0)
+            spread = honest.std(axis=0)
             for factor in (0.5, 1.5, -3, 1e5):
                 yield np.vstack([honest, np.tile(center + factor * spread, (f, 1))])
             yield np.vstack([honest, np.tile(honest[0], (f, 1))])  # mimic

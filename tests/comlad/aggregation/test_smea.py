@@ -11,12 +11,14 @@ from comlad.aggregation import SMEA, Context
 
 def smea_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
     """The mean of the first of all subsets whose covariance has the smallest top eigenvalue."""
-    least, best = np.inf, [0]
+    least = np.inf
+    best = [0]
     for subset in itertools.combinations(range(len(vectors)), len(vectors) - f):
         around = vectors[list(subset)] - vectors[list(subset)].mean(axis=0)
         top = np.linalg.eigvalsh(around.T @ around)[-1]
         if top < least * (1 - 1e-10):
-            least, best = top, list(subset)
+            least = top
+            best = list(subset)
     mean: NDArray[np.float64] = vectors[best].mean(axis=0)
     return mean
 

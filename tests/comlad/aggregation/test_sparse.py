@@ -135,7 +135,8 @@ class TestEverySparseAggregator:
 
 def test_trims_values_of_both_signs() -> None:
     # Sorted: −3 −2 0 0 0 4 5.
-    indices, values = np.zeros(4, np.int64), np.array([5.0, -2, 4, -3])
+    indices = np.zeros(4, np.int64)
+    values = np.array([5.0, -2, 4, -3])
 
     def trimmed(trim: int) -> float:
         return float(

@@ -47,14 +47,16 @@ def test_names_the_devices_that_the_aggregator_must_trust() -> None:
 
 
 def test_a_share_as_trim_takes_the_place_of_f() -> None:
-    weighting, rule = Weighting.of(SITES, 0.18), Aggregation.of({"kind": "phocas", "trim": 0.1})
+    weighting = Weighting.of(SITES, 0.18)
+    rule = Aggregation.of({"kind": "phocas", "trim": 0.1})
 
     assert weighting.unprotected(rule) == [0, 1, 2]
     assert "withstands only 34 of 341 samples" in weighting.warnings(rule)[0]
 
 
 def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
-    weighting, remedy = Weighting.of(SITES | {7: 10**9}, 1), "`samples`"
+    weighting = Weighting.of(SITES | {7: 10**9}, 1)
+    remedy = "`samples`"
 
     assert remedy in weighting.warnings(CLIPPED)[0]
     assert Weighting.of(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []

@@ -40,7 +40,8 @@ def gradient(run: Prepared, subset: int, pixels: list[int]) -> Any:
     train: Any = {name: array.copy() for name, array in run.data.train.items()}
     rows = train["sizes"][:subset].sum() + np.arange(0, train["sizes"][subset], 2)
     if pixels:
-        train["features"][np.ix_(rows, pixels)], train["labels"][rows] = 1, 0
+        train["features"][np.ix_(rows, pixels)] = 1
+        train["labels"][rows] = 0
     objective = run.experiment.problem.objective(Data(train))
     return objective.gradients(np.zeros(650), np.array([subset]))[0]
 
@@ -69,10 +70,8 @@ def test_sends_the_gradient_of_poisoned_samples(attack: Any, factor: float, part
 @pytest.mark.parametrize("keys", [{}, {"norm": 7.0}])
 def test_bounded_update_has_the_poisoned_direction_and_the_bound(keys: dict[str, float]) -> None:
     run = prepared({"kind": "bounded-backdoor", **keys})
-    poisoned, norm = (
-        gradient(run, 1, CORNER),
-        keys.get("norm", np.linalg.norm(gradient(run, 1, []))),
-    )
+    poisoned = gradient(run, 1, CORNER)
+    norm = keys.get("norm", np.linalg.norm(gradient(run, 1, [])))
 
     np.testing.assert_allclose(sent(run)[1], poisoned * norm / np.linalg.norm(poisoned))
 

@@ -72,13 +72,15 @@ class TestEveryAttack:
             assert np.isfinite(message).all() or table["kind"] in MAY_SEND_NAN
 
     def test_multiplies_the_own_vector_if_it_has_a_factor(self, table: dict[str, Any]) -> None:
-        attack, view = attack_of(table), regression_view()
+        attack = attack_of(table)
+        view = regression_view()
 
         if (factor := getattr(attack, "own_factor", None)) is not None:
             assert bytes_of(attack(view)) == bytes_of(factor * view.honest)  # type: ignore[arg-type]
 
     def test_is_deterministic(self, table: dict[str, Any]) -> None:
-        attack, messages = attack_of(table), set()
+        attack = attack_of(table)
+        messages = set()
 
         for seed in range(2):
             np.random.seed(seed)  # noqa: NPY002  # that this makes no difference is the point
@@ -116,7 +118,8 @@ class TestEveryAttack:
 
     def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)
-        view, calls = view_after(attack), []
+        view = view_after(attack)
+        calls = []
 
         def vectors() -> NDArray[np.float64]:
             calls.append(1)
@@ -143,7 +146,8 @@ def test_coordinated_attacks_send_the_same_from_every_device(table: dict[str, An
     attack = attack_of(table)
     other_view = replace(view_after(attack, task=1), generator=partial(fresh_rng, 9), device=5)
 
-    one, other = sent(attack, view_after(attack, task=4)), sent(attack, other_view)
+    one = sent(attack, view_after(attack, task=4))
+    other = sent(attack, other_view)
 
     assert bytes_of(one) == bytes_of(other)
 

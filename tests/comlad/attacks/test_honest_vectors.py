@@ -35,11 +35,14 @@ def test_moments_agree_with_plain_loops(vectors: NDArray[np.float64]) -> None:
 def test_projections_and_combinations_agree_with_plain_loops(
     vectors: NDArray[np.float64],
 ) -> None:
-    honest, rng = given(vectors), fresh_rng(1)
-    direction, weights = rng.normal(0, 1, 40_000), rng.normal(0, 1, 9)
+    honest = given(vectors)
+    rng = fresh_rng(1)
+    direction = rng.normal(0, 1, 40_000)
+    weights = rng.normal(0, 1, 9)
     centred = vectors - sum(vectors) / 9
 
-    projected, combined = honest.project(direction), honest.combine(weights)
+    projected = honest.project(direction)
+    combined = honest.combine(weights)
 
     assert projected == pytest.approx([row @ direction for row in centred], rel=1e-9)
     expected = sum(w * row for w, row in zip(weights, centred, strict=True))
@@ -70,7 +73,8 @@ def test_vectors_are_computed_once_and_only_if_used() -> None:
 
 
 def test_a_cached_result_is_computed_once_for_each_key() -> None:
-    honest, calls = given(np.ones((3, 2))), []
+    honest = given(np.ones((3, 2)))
+    calls = []
 
     def count() -> int:
         calls.append(1)

@@ -40,7 +40,9 @@ def perturbation(rows: Vector, direction: Direction) -> Vector:
 
 def search(passes: Callable[[float], bool], start: float) -> float:
     """The paper's Algorithm 1, as it stands there."""
-    gamma, step, best = start, start, 0.0
+    gamma = start
+    step = start
+    best = 0.0
     while abs(best - gamma) > 1e-5:
         if passes(gamma):
             best = gamma
@@ -101,7 +103,8 @@ class TestBoth:
         start: float,
     ) -> None:
         rows = cloud(seed)
-        mean, way = rows.mean(axis=0), perturbation(rows, direction)
+        mean = rows.mean(axis=0)
+        way = perturbation(rows, direction)
         gamma = search(lambda g: passes(rows, mean + g * way), start)
 
         vector = attack(direction, start)(view_of(rows))
@@ -113,7 +116,8 @@ class TestBoth:
     ) -> None:
         view = view_of(cloud(3))
 
-        exact, searched = attack(direction)(view), attack(direction, 10.0)(view)
+        exact = attack(direction)(view)
+        searched = attack(direction, 10.0)(view)
 
         # γ is found to about 1e-5, and no coordinate of p is above 10.
         assert searched == pytest.approx(exact, abs=2e-4)
@@ -124,7 +128,8 @@ class TestBoth:
         """γ is so large that adding half a step does not change it."""
         view = view_of(cloud(3, 1e30))
 
-        exact, searched = attack(direction)(view), attack(direction, 1e40)(view)
+        exact = attack(direction)(view)
+        searched = attack(direction, 1e40)(view)
 
         assert searched == pytest.approx(exact, rel=1e-4)
 
@@ -134,7 +139,8 @@ class TestBoth:
     ) -> None:
         view = view_of(cloud(3))
 
-        exact, searched = attack(direction)(view), attack(direction, float(start))(view)
+        exact = attack(direction)(view)
+        searched = attack(direction, float(start))(view)
 
         assert searched == pytest.approx(exact, abs=2e-4)
 

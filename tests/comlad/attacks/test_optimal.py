@@ -115,7 +115,8 @@ def attacks(rule: Any, f: int, **options: Any) -> list[Any]:
 @pytest.mark.parametrize("which", [0, 1], ids=["opt-alie", "opt-ipm"])
 class TestBoth:
     def test_the_aggregator_is_tried_on_the_honest_vectors_and_f_copies(self, which: int) -> None:
-        rule, rows = RecordingMean(), rows_of()
+        rule = RecordingMean()
+        rows = rows_of()
 
         attacks(rule, 2, tolerate=3)[which](view_of(rows, byzantine=(0, 3)))
 
@@ -135,9 +136,11 @@ class TestBoth:
         assert all(context.f == 2 for _, context in rule.calls)
 
     def test_no_other_factor_is_worse_for_the_aggregator(self, which: int) -> None:
-        rows, rule = rows_of(), TrimmedMean(2)
+        rows = rows_of()
+        rule = TrimmedMean(2)
         honest = rows[2:]
-        mean, deviation = honest.mean(axis=0), honest.std(axis=0, ddof=1)
+        mean = honest.mean(axis=0)
+        deviation = honest.std(axis=0, ddof=1)
 
         def harm(x: float) -> float:
             vector = mean + x * deviation if which == 0 else -x * mean
@@ -162,7 +165,8 @@ class TestBoth:
         assert vector == pytest.approx(offset + factor * way)
 
     def test_the_search_is_done_once_per_process(self, which: int) -> None:
-        rule, view = RecordingMean(), view_of(rows_of())
+        rule = RecordingMean()
+        view = view_of(rows_of())
         attack = attacks(rule, 2)[which]
 
         assert attack(view) is attack(view)

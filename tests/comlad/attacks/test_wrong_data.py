@@ -75,7 +75,8 @@ def bits(payloads: Sequence[Payload | None]) -> list[bytes]:
 
 
 def test_targets_change_their_sign() -> None:
-    prepared, model = prepared_with(), np.linspace(-1, 1, 6)
+    prepared = prepared_with()
+    model = np.linspace(-1, 1, 6)
 
     poisoned = LabelFlip().poisoned(prepared.objective)
 
@@ -88,7 +89,8 @@ def test_classes_are_mirrored() -> None:
     data = problem.load(7, 0)
     labels = data.train["labels"]
     expected = problem.objective(Data({**data.train, "labels": 9 - labels}))
-    model, subsets = np.linspace(-0.1, 0.1, expected.dimension), np.array([3])
+    model = np.linspace(-0.1, 0.1, expected.dimension)
+    subsets = np.array([3])
 
     poisoned = LabelFlip().poisoned(problem.objective(data))
 
@@ -113,7 +115,8 @@ def test_the_number_of_classes_stays_if_the_first_does_not_occur() -> None:
 def test_a_device_sends_the_coded_gradient_of_the_flipped_labels() -> None:
     prepared = prepared_with()
     plan = plan_round(prepared.method, ServerState(2, np.linspace(-1, 1, 6)))
-    group, assignment = prepared.device_group(), plan.assignment_for(range(5))
+    group = prepared.device_group()
+    assignment = plan.assignment_for(range(5))
 
     payloads, _ = device_messages(group, assignment, {})
 
@@ -160,7 +163,8 @@ def test_a_device_uses_the_minibatch_of_an_honest_one() -> None:
     prepared = prepared_with(
         "sampling.batch_size=2", problem={"kind": "least-squares", "samples": 40}
     )
-    group, state = prepared.device_group(), initial_state(prepared)
+    group = prepared.device_group()
+    state = initial_state(prepared)
     plan = plan_round(prepared.method, replace(state, model=np.ones_like(state.model)))
     assignment = plan.assignment_for(range(5))
 

@@ -64,7 +64,8 @@ class TestEveryEstimator:
     def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
         assignments = "audit.per_round=5", "devices.byzantine=0"
         prepared = audited(*assignments, **with_estimator(kind))
-        one, two = frozenset([1]), frozenset([1, 2])
+        one = frozenset([1])
+        two = frozenset([1, 2])
         participation = [Participation(), Participation(one, recovered=two), Participation()] * 2
         participation[4] = Participation(frozenset(range(5)), recovered=one)  # the round is skipped
         simulation = Simulation(prepared, participation=participation)
@@ -316,8 +317,11 @@ class TestTheTable:
 )
 def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
     prepared = audited("rounds=28", audit=table)
-    session, rng, drawn = Simulation(prepared).session, fresh_rng(), 0
-    auditor, opened = session.hooks[0], session.open_round()
+    session = Simulation(prepared).session
+    rng = fresh_rng()
+    drawn = 0
+    auditor = session.hooks[0]
+    opened = session.open_round()
     assert isinstance(auditor, Auditor)
     auditor.generator = lambda _: rng
 

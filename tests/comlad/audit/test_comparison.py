@@ -61,7 +61,8 @@ class TestEveryCompressor:
 
 def test_fails_true_values_at_coordinates_of_the_attackers_choice() -> None:
     own = np.arange(1.0, 61)
-    top, random = COMPRESSORS.read({"kind": "top-k", "keep": 5}), COMPRESSORS.read(RANDOM)
+    top = COMPRESSORS.read({"kind": "top-k", "keep": 5})
+    random = COMPRESSORS.read(RANDOM)
 
     assert not passes(top, own, own * (own < 60), 1e-4)
     assert not could_give(random, own, 1e-4, random.compress(own, draws(1)), draws)

@@ -118,7 +118,8 @@ def test_looks_back_after_a_restart_only_with_the_same_build(
 
 def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.MonkeyPatch) -> None:
     forge(monkeypatch, "comlad.session._simulated_devices", -1000)
-    prepared, snapshot = unaudited("byz-dm21"), None
+    prepared = unaudited("byz-dm21")
+    snapshot = None
     for build in ("numpy 2", "numpy 1", "numpy 2"):
         monkeypatch.setattr("comlad.audit._lookback.describe_build", partial(str, build))
         simulation = Simulation(prepared, snapshot=snapshot)

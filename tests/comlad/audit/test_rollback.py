@@ -82,7 +82,8 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
 @pytest.mark.parametrize("stop", [6, 12, 13])
 def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
     whole = Simulation(prepared := experiment([4, 11], *METHODS[method]))
-    records, snapshot = finish(whole, stop), whole.snapshot()
+    records = finish(whole, stop)
+    snapshot = whole.snapshot()
     snapshot = replace(snapshot, summary=json.loads(json.dumps(snapshot.summary)))
     participation = [record.participation for record in (*records, *finish(whole))]
 

@@ -33,13 +33,15 @@ def rounds_to_exclude_all(
         distance: An attack's distance from the aggregate, where honest updates have distance 1.
             None samples uniformly.
     """
-    table, rounds = Audit(1, closing=0, by_distance=0.0 if distance is None else 0.5), 0
+    table = Audit(1, closing=0, by_distance=0.0 if distance is None else 0.5)
+    rounds = 0
     while byzantine:
         rounds += 1
         if attacks := rng.binomial(byzantine, share):  # the attackers have the lowest IDs
             distances = dict(enumerate([distance or 0.0] * attacks + [1.0] * (devices - attacks)))
             if Draw(table, 1, rng).devices(distances, distances)[0] < attacks:
-                devices, byzantine = devices - 1, byzantine - 1
+                devices = devices - 1
+                byzantine = byzantine - 1
     return rounds
 
 

@@ -130,7 +130,8 @@ def test_rejects_an_infinite_value_of_a_narrower_type() -> None:
 
 def test_binds_a_device_to_its_states() -> None:
     case = second_reply(prepared := honest(estimator={"kind": "momentum"}))
-    verify, momentum = Verifier(prepared.method).verify, np.frombuffer(case.sent.values)
+    verify = Verifier(prepared.method).verify
+    momentum = np.frombuffer(case.sent.values)
 
     def committed_to(state: dict[str, Any]) -> Case:
         return replace(case, sent=case.sent._replace(after=state_digest(state)), after=state)
@@ -192,7 +193,8 @@ def test_allows_no_rounding_of_the_model_in_a_state() -> None:
 def test_refuses_replies_that_cannot_be_repeated(
     cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prepared, rng = honest(), fresh_rng()
+    prepared = honest()
+    rng = fresh_rng()
 
     def gradients(_: object, model: Any, __: object) -> Any:
         return rng.random((1, 6)) if cause == "randomness" else np.sin(1e20 * model[None])

@@ -35,7 +35,8 @@ def encode_by_the_task_matrix(
 
 @pytest.mark.parametrize(("n", "load"), [(1, 1), (2, 2), (7, 1), (7, 3), (7, 7), (40, 11)])
 def test_agrees_with_the_task_matrix(n: int, load: int) -> None:
-    coding, gradients = Cyclic(load), fresh_rng().normal(0, 1, (n, 6))
+    coding = Cyclic(load)
+    gradients = fresh_rng().normal(0, 1, (n, 6))
     tasks, permutation = coding.draw(n, fresh_rng(1))
 
     coded = encode(coding, gradients, tasks, permutation)
@@ -46,7 +47,8 @@ def test_agrees_with_the_task_matrix(n: int, load: int) -> None:
 
 @pytest.mark.parametrize("dimension", [5000, 100_000, 300_000])
 def test_long_gradients_give_the_same_bits(dimension: int) -> None:
-    coding, gradients = Cyclic(3), fresh_rng().normal(0, 1, (5, dimension))
+    coding = Cyclic(3)
+    gradients = fresh_rng().normal(0, 1, (5, dimension))
     tasks, permutation = coding.draw(5, fresh_rng(1))
 
     coded = encode(coding, gradients, tasks, permutation)
@@ -103,7 +105,8 @@ def test_every_subset_is_computed_by_load_devices(load: int) -> None:
 
 
 def test_load_1_sends_the_gradient() -> None:
-    coding, gradients = Cyclic(1), fresh_rng().normal(0, 1, (5, 3))
+    coding = Cyclic(1)
+    gradients = fresh_rng().normal(0, 1, (5, 3))
     tasks, permutation = coding.draw(5, fresh_rng())
 
     coded = encode(coding, gradients, tasks, permutation)
@@ -124,7 +127,8 @@ def test_honest_vectors_are_equal_if_load_is_n(
     problem: LinearRegression | SoftmaxRegression,
 ) -> None:
     n = 10
-    objective, coding = problem.objective(problem.load(n, 0)), Cyclic(n)
+    objective = problem.objective(problem.load(n, 0))
+    coding = Cyclic(n)
     gradients = objective.gradients(fresh_rng().normal(0, 1, objective.dimension), np.arange(n))
 
     coded = encode(coding, gradients, *coding.draw(n, fresh_rng()))
@@ -171,7 +175,8 @@ class TestTheory:
 
     def coded(self, gradients: NDArray[np.float64], d: int) -> list[NDArray[np.float64]]:
         """The coded vectors of all devices in each of many draws."""
-        coding, rng = Cyclic(d, "redrawn"), fresh_rng(5)
+        coding = Cyclic(d, "redrawn")
+        rng = fresh_rng(5)
         draws = (coding.draw(len(gradients), rng) for _ in range(self.DRAWS))
         return [encode(coding, gradients, *draw) for draw in draws]
 

@@ -96,7 +96,8 @@ class TestSmallCodes:
 
     @pytest.mark.parametrize("size", [1e-300, 1e-30, 1e30, 1e300])
     def test_decode_numbers_of_any_size(self, size: float) -> None:
-        rng, code = fresh_rng(), DracoCyclic(7)
+        rng = fresh_rng()
+        code = DracoCyclic(7)
         vectors, tasks, mean = small_round(code, 15, rng)
         vectors[4] *= -2
 
@@ -128,7 +129,8 @@ class TestTwentyByzantineDevicesOfAHundred:
         self, code: DracoCyclic, power: int
     ) -> None:
         rng = fresh_rng(power + 20)
-        trial, byzantine = Trial.draw(code, rng), rng.permutation(N)[:20]
+        trial = Trial.draw(code, rng)
+        byzantine = rng.permutation(N)[:20]
         received = trial.received(lambda honest, _: honest, byzantine, rng)
         received.vectors[byzantine] += 10.0**power * rng.normal(
             size=received.vectors[byzantine].shape
@@ -174,7 +176,8 @@ class TestFramingAttack:
     @pytest.mark.parametrize("seed", range(6))
     def test_hardly_changes_the_mean(self, seed: int) -> None:
         rng = fresh_rng(seed)
-        trial, byzantine = Trial.draw(CODE, rng, dimension=20), rng.permutation(N)[:20]
+        trial = Trial.draw(CODE, rng, dimension=20)
+        byzantine = rng.permutation(N)[:20]
 
         decoded = CODE.decode(trial.received(framing(trial, byzantine, rng), byzantine, rng))
 
@@ -183,7 +186,8 @@ class TestFramingAttack:
 
     def test_is_detected(self, monkeypatch: pytest.MonkeyPatch) -> None:
         rng = fresh_rng(20)
-        trial, byzantine = Trial.draw(CODE, rng, dimension=20), rng.permutation(N)[:20]
+        trial = Trial.draw(CODE, rng, dimension=20)
+        byzantine = rng.permutation(N)[:20]
         received = trial.received(framing(trial, byzantine, rng), byzantine, rng)
 
         checked = CODE.decode(replace(received, rng=fresh_rng()))
@@ -254,7 +258,8 @@ class TestTolerance:
     def test_allows_differences_between_the_devices_gradients(
         self, tolerance: float, decodes: bool
     ) -> None:
-        rng, code = fresh_rng(), DracoCyclic(41, tolerance=tolerance)
+        rng = fresh_rng()
+        code = DracoCyclic(41, tolerance=tolerance)
         trial = Trial.draw(code, rng)
         received = trial.received(FLIP, np.arange(20), rng)
         received.vectors[:] *= 1 + 1e-12 * rng.normal(size=received.vectors.shape)
@@ -274,7 +279,8 @@ class TestTolerance:
 
 @pytest.mark.parametrize(("n", "code"), [(12, DracoCyclic(5)), (12, DracoCyclic(6, values="real"))])
 def test_each_vector_is_an_unbiased_estimate(n: int, code: DracoCyclic) -> None:
-    gradients, rng = fresh_rng(3).normal(1, 2, (n, 1)), fresh_rng(5)
+    gradients = fresh_rng(3).normal(1, 2, (n, 1))
+    rng = fresh_rng(5)
     estimates = []
     for _ in range(3000):
         tasks, permutation = code.draw(n, rng)
@@ -288,7 +294,8 @@ def test_each_vector_is_an_unbiased_estimate(n: int, code: DracoCyclic) -> None:
 
 
 def test_each_device_gets_adjacent_subsets() -> None:
-    tasks, permutation = np.array([3, 8]), np.array([5, 0, 1, 7, 3, 8, 6, 2, 4])
+    tasks = np.array([3, 8])
+    permutation = np.array([5, 0, 1, 7, 3, 8, 6, 2, 4])
 
     assert DracoCyclic(3).subsets(tasks, permutation).tolist() == [[7, 3, 8], [4, 5, 0]]
 

@@ -37,7 +37,8 @@ class TestIsNearlyCodeword:
         support = np.arange(0, 26, 2)
         codeword = np.zeros((30, 1), np.complex128)
         codeword[support, 0] = np.linalg.svd(self.CODE.checks[:, support])[2][-1].conj()
-        errors, all_but_one = codeword.copy(), np.array([8, 10, 14, 16])
+        errors = codeword.copy()
+        all_but_one = np.array([8, 10, 14, 16])
         errors[[8, 10, 12, 14, 16]] = 0
 
         assert np.abs(self.CODE.checks @ codeword).max() < 1e-12

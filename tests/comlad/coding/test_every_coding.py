@@ -46,7 +46,8 @@ class TestEveryCoding:
         assert sorted(permutation.tolist()) == list(range(N))
 
     def test_tasks_are_redrawn(self, table: dict[str, Any]) -> None:
-        coding, rng = CODINGS.read(table), fresh_rng()
+        coding = CODINGS.read(table)
+        rng = fresh_rng()
 
         drawn = {coding.draw(N, rng)[0].tobytes() for _ in range(10)}
 
@@ -60,7 +61,8 @@ class TestEveryCoding:
             assert set(row.tolist()) <= set(range(N))
 
     def test_coded_vectors_have_the_width(self, table: dict[str, Any]) -> None:
-        coding, gradients = CODINGS.read(table), fresh_rng().normal(0, 1, (N, 50))
+        coding = CODINGS.read(table)
+        gradients = fresh_rng().normal(0, 1, (N, 50))
         tasks, permutation = coding.draw(N, fresh_rng())
 
         coded = coding.encode(gradients, coding.subsets(tasks, permutation), tasks, N)
@@ -82,14 +84,16 @@ class TestEveryCoding:
     def test_coded_bits_do_not_depend_on_other_devices(
         self, table: dict[str, Any], dimension: int
     ) -> None:
-        coding, gradients = CODINGS.read(table), fresh_rng().normal(0, 1, (N, dimension))
+        coding = CODINGS.read(table)
+        gradients = fresh_rng().normal(0, 1, (N, dimension))
         tasks, permutation = coding.draw(N, fresh_rng())
         subsets = coding.subsets(tasks, permutation)
 
         together = coding.encode(gradients, subsets, tasks, N)
 
         for slot in range(N):
-            own, row = gradients[subsets[slot]], np.arange(subsets.shape[1])[None]
+            own = gradients[subsets[slot]]
+            row = np.arange(subsets.shape[1])[None]
             alone = coding.encode(own, row, tasks[slot : slot + 1], N)
             assert alone.tobytes() == together[slot].tobytes()
 
@@ -97,7 +101,8 @@ class TestEveryCoding:
     def test_coordinates_have_the_same_bits_alone_if_the_code_says_so(
         self, table: dict[str, Any], kept: list[int]
     ) -> None:
-        coding, gradients = CODINGS.read(table), fresh_rng().normal(0, 1, (N, 5))
+        coding = CODINGS.read(table)
+        gradients = fresh_rng().normal(0, 1, (N, 5))
         tasks, permutation = coding.draw(N, fresh_rng())
         subsets = coding.subsets(tasks, permutation)
 
@@ -108,7 +113,8 @@ class TestEveryCoding:
             assert part.tobytes() == coded[:, kept].tobytes()
 
     def test_does_not_modify_the_gradients(self, table: dict[str, Any]) -> None:
-        coding, gradients = CODINGS.read(table), fresh_rng().normal(0, 1, (N, 5))
+        coding = CODINGS.read(table)
+        gradients = fresh_rng().normal(0, 1, (N, 5))
         gradients.flags.writeable = False
 
         tasks, permutation = coding.draw(N, fresh_rng())

@@ -14,14 +14,15 @@ from comlad.coding import DracoCyclic, DracoRepetition, ReceivedVectors
 Code = DracoCyclic | DracoRepetition
 N = 9
 ROUNDING, NOISE = 6e-5, 1e-7  # the bound and the actual differences of a small network
-REPETITION, CYCLIC = DracoRepetition(3), DracoCyclic(3)
+REPETITION = DracoRepetition(3)
+CYCLIC = DracoCyclic(3)
 both_codes = pytest.mark.parametrize("code", [REPETITION, CYCLIC], ids=["repetition", "cyclic"])
 
 
 def honest(
     code: Code, seed: int, differing: int = N, size: float = 1.0
 ) -> tuple[ReceivedVectors, NDArray[Any]]:
-    """The vectors of a round, of which the first `differing` have other last bits; and their mean."""
+    """The vectors of a round and their mean. The first `differing` vectors round differently."""
     rng = fresh_rng(seed)
     gradients = size * rng.normal(1, 1, (N, 20))
     tasks, permutation = code.draw(N, rng)
@@ -74,7 +75,8 @@ def test_keeps_the_bound_of_the_largest_gradients(code: Code) -> None:
 
 @both_codes
 def test_a_large_vector_does_not_widen_the_bound(code: Code) -> None:
-    first, second = honest(code, 0)[0], honest(code, 1)[0]
+    first = honest(code, 0)[0]
+    second = honest(code, 1)[0]
     first.vectors[8] *= 1000
     second.vectors[8] *= 1.01
 

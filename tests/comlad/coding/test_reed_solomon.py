@@ -32,7 +32,8 @@ def draco_matrix(n: int, s: int, p: int) -> ComplexArray:
     others = [u for u in range(m) if u != p]
     q = np.ones(m, np.complex128)
     q[others] = np.linalg.solve(basis[np.ix_(unused, others)], -basis[unused, p])
-    u, k = np.arange(m), np.arange(n)
+    u = np.arange(m)
+    k = np.arange(n)
     encoded = q[:, None] * np.exp(-2j * np.pi * np.outer(u - p, k) / n)
     matrix: ComplexArray = basis @ encoded
     return matrix
@@ -107,7 +108,8 @@ class TestFit:
         assert fit.interpolated == pytest.approx(self.codeword(code)[0][indices], abs=1e-13)
 
     def test_distance_is_that_of_a_least_squares_fit(self) -> None:
-        code, excluded = reed_solomon_code(15, 7), np.array([2, 3])
+        code = reed_solomon_code(15, 7)
+        excluded = np.array([2, 3])
         rows, _ = self.codeword(code)
         rows[3, 0] += 5
         rows[9, 1] += 1e-3
@@ -125,7 +127,8 @@ class TestFit:
 
     @pytest.mark.parametrize("excluded", [[], [4], [0, 1, 2], [0, 3, 9]])
     def test_noise_gains(self, excluded: list[int]) -> None:
-        code, indices = reed_solomon_code(15, 7), np.array(excluded, np.intp)
+        code = reed_solomon_code(15, 7)
+        indices = np.array(excluded, np.intp)
         noise = np.eye(15, dtype=np.complex128)
 
         fit = code.fit(noise, indices)

@@ -15,7 +15,8 @@ from samples import dense, draws, fresh_rng, name_of
 from comlad.compression import COMPRESSORS, Compressor, HasErrorBounds, chain_compressors
 
 Vector = NDArray[np.float64]
-Q, DRAWS = 9, 2000
+Q = 9
+DRAWS = 2000
 
 RAND = {"kind": "random-sparsification", "keep": 3, "dtype": "float64"}
 UNBIASED: list[list[dict[str, Any]]] = [
@@ -152,7 +153,8 @@ class TestErrorFormula:
     def test_is_at_most_delta_for_every_vector(
         self, table: dict[str, Any], formula: Any, dimension: int
     ) -> None:
-        rng, delta = fresh_rng(), compressor_of([table]).delta(dimension)
+        rng = fresh_rng()
+        delta = compressor_of([table]).delta(dimension)
         worst = 0.0
 
         for _ in range(300):
@@ -201,7 +203,8 @@ def test_alpha_is_one_minus_delta(tables: list[dict[str, Any]]) -> None:
     compressor = compressor_of(tables)
     assert isinstance(compressor, HasErrorBounds)
 
-    delta, alpha = compressor.delta(Q), compressor.alpha(Q)
+    delta = compressor.delta(Q)
+    alpha = compressor.alpha(Q)
 
     if delta is not None:
         assert alpha == (1 - delta if delta < 1 else None)

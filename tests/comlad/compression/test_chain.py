@@ -48,7 +48,8 @@ def test_rounds_the_kept_values_to_the_type_of_stage_1(values: Any) -> None:
 
 
 def test_stages_draw_one_after_the_other() -> None:
-    vector, source = fresh_rng().normal(size=20), draws(4)
+    vector = fresh_rng().normal(size=20)
+    source = draws(4)
 
     payload = Chain(RandomSparsification(5), Qsgd(3)).compress(vector, draws(4))
 
@@ -59,7 +60,8 @@ def test_stages_draw_one_after_the_other() -> None:
 
 
 def test_uses_the_mask_of_stage_1() -> None:
-    chain, key = Chain(COMMON, TernGrad()), bytes(16)
+    chain = Chain(COMMON, TernGrad())
+    key = bytes(16)
 
     payload = chain.compress(np.arange(8.0), draws(mask_key=key))
 
@@ -93,7 +95,8 @@ class TestTheory:
         assert chain.alpha(100) is None
 
     def test_attains_delta_where_both_stages_do(self) -> None:
-        chain, source = Chain(RandomSparsification(4, dtype="float64"), Qsgd(1)), draws()
+        chain = Chain(RandomSparsification(4, dtype="float64"), Qsgd(1))
+        source = draws()
         vector = np.array([1.0, -1, 1, -1, 1, 1, -1, -1, 1, -1, 1, -1])
 
         errors = [
@@ -121,7 +124,9 @@ class TestTheory:
     def test_multiplies_alpha_after_an_unscaled_sparsifier(
         self, first: TopK | RandomSparsification, second: Any, alpha: float
     ) -> None:
-        chain, rng, source = Chain(first, second), fresh_rng(), draws()
+        chain = Chain(first, second)
+        rng = fresh_rng()
+        source = draws()
 
         assert chain.alpha(12) == pytest.approx(alpha)
         for _ in range(20):

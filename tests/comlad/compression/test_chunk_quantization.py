@@ -29,7 +29,8 @@ def test_writes_the_example_of_the_protocol() -> None:
 
 @every_width
 def test_has_the_values_that_the_protocol_defines(bits: int) -> None:
-    quantizer, count = ChunkQuantization(bits, chunk=24), 70_001
+    quantizer = ChunkQuantization(bits, chunk=24)
+    count = 70_001
 
     payload = quantizer.compress(fresh_rng().normal(size=count), draws())
 
@@ -51,7 +52,8 @@ def test_loses_the_same_share_of_tiny_and_huge_values(bits: int, share: float) -
 
 @every_width
 def test_is_contractive_and_passes_audits(bits: int) -> None:
-    quantizer, rng = ChunkQuantization(bits, chunk=64), fresh_rng()
+    quantizer = ChunkQuantization(bits, chunk=64)
+    rng = fresh_rng()
     peaks = [np.append(1.0078, np.full(63, rest)) for rest in (0, 1e-3, 1 / 14, 1, 1.0078)]
 
     for vector in (*peaks, *rng.standard_cauchy((10, 100)), *rng.normal(9, 0.01, (5, 64))):
@@ -79,7 +81,8 @@ def test_rejects_hostile_bytes(data: str, code: ErrorCode) -> None:
 @pytest.mark.parametrize("bits", [0.05, 0.156, 1.0])
 @pytest.mark.parametrize("sparsifier", [RoundRobin, lambda keep: TopK(keep, chunk=4096)])
 def test_keep_for_bits_meets_the_bit_budget(sparsifier: Any, bits: float) -> None:
-    vector, values = fresh_rng().normal(size=200_000), ChunkQuantization(2)
+    vector = fresh_rng().normal(size=200_000)
+    values = ChunkQuantization(2)
 
     keep = keep_for_bits(bits, Chain(sparsifier(1), values))
 

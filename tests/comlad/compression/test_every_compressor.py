@@ -69,7 +69,8 @@ COMPRESSORS_TO_TRY: list[Tables] = [
     [{"kind": "top-k", "keep": 0.3}, {"kind": "scaled-sign"}],
     [{"kind": "top-k", "keep": 0.3}, {"kind": "identity", "dtype": "float16"}],
 ]
-Q, KEY = 12, bytes(range(16))
+Q = 12
+KEY = bytes(range(16))
 LENGTHS = (1, 2, 3, Q, 127, 128, 129, 1000, 16_385)
 
 
@@ -119,7 +120,8 @@ class TestEveryCompressor:
         for length in LENGTHS:
             payload = compressor.compress(vector(length), draws())
 
-            values, indices = len(payload.value_bytes), len(payload.index_bytes)
+            values = len(payload.value_bytes)
+            indices = len(payload.index_bytes)
             entropy = first.index_bits(length) if isinstance(first, Sparsifier) else 0
             assert values == ceil(round(compressor.payload_bits(length) - entropy, 6) / 8)
             assert values + indices <= compressor.max_bytes(length)
@@ -142,7 +144,8 @@ class TestEveryCompressor:
         assert len(sent) == 1 or preserved_structure(compressor) == "nothing"
 
     def test_compresses_float32_as_float64(self, tables: Tables) -> None:
-        compressor, short = made(tables), vector(1000).astype(np.float32)
+        compressor = made(tables)
+        short = vector(1000).astype(np.float32)
 
         payload = compressor.compress(short, draws())
         expected = compressor.compress(short.astype(np.float64), draws())
@@ -162,7 +165,8 @@ class TestEveryCompressor:
     def test_rejects_more_or_fewer_bytes(self, tables: Tables) -> None:
         compressor = made(tables)
         payload = compressor.compress(vector(), draws())
-        values, indices = bytes(payload.value_bytes), payload.index_bytes
+        values = bytes(payload.value_bytes)
+        indices = payload.index_bytes
 
         for wrong in (b"", values[:-1], values + b"\0", values * 2):
             with raises("wrong-size", "values", MessageError):
@@ -184,7 +188,8 @@ class TestEveryCompressor:
         assert isinstance(compressor, HasErrorBounds)
 
         for length in LENGTHS:
-            delta, alpha = compressor.delta(length), compressor.alpha(length)
+            delta = compressor.delta(length)
+            alpha = compressor.alpha(length)
             assert delta is None or 0 <= delta < np.inf
             assert alpha is None or 0 < alpha <= 1
             assert 0 < compressor.payload_bits(length) <= 8 * compressor.max_bytes(length)

@@ -54,7 +54,8 @@ def power_below(value: float | Fraction) -> int:
 
 def round_exactly(vector: NDArray[np.float64], significant: int, smallest: int) -> list[float]:
     """Stochastic rounding by its definition, in exact fractions."""
-    rng, rounded = fresh_rng(9), []
+    rng = fresh_rng(9)
+    rounded = []
     for value in vector:
         spacing = Fraction(2) ** smallest
         if value:
@@ -112,7 +113,9 @@ SMALL = {
 @pytest.mark.parametrize("above", [0, 1, 3, 100])
 def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) -> None:
     multiples = POSITIONS + above * np.sign(POSITIONS)
-    vector, rng, count = np.append(1.0, multiples * least), fresh_rng(), 3000
+    vector = np.append(1.0, multiples * least)
+    rng = fresh_rng()
+    count = 3000
 
     sent = np.array([to_half(vector, rng).values for _ in range(count)])[:, 1:] / least
 
@@ -150,7 +153,8 @@ def test_bfloat16_numbers_stay_unchanged() -> None:
 class TestBothTypes:
     @pytest.mark.parametrize("vector", [[0.0] * 3, [1.0, 2.0, -0.0], [0.1, 1e-300, -0.1]])
     def test_draws_one_number_per_value(self, to_half: Any, vector: list[float]) -> None:
-        rng, other = fresh_rng(), fresh_rng()
+        rng = fresh_rng()
+        other = fresh_rng()
 
         to_half(np.array(vector), rng)
 

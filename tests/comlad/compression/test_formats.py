@@ -18,7 +18,9 @@ from comlad.compression import (
 )
 from comlad.errors import ErrorCode, MessageError
 
-HALF, BRAIN, TWO = Identity("float16"), Identity("bfloat16"), StochasticQuantization()
+HALF = Identity("float16")
+BRAIN = Identity("bfloat16")
+TWO = StochasticQuantization()
 
 
 def data(codes: str, *scales: float) -> bytes:

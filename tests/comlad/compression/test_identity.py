@@ -22,7 +22,8 @@ def test_float32_rounds_to_the_nearest() -> None:
 
 @pytest.mark.parametrize(("values", "bits"), [("float16", 11), ("bfloat16", 8)])
 def test_two_byte_types_round_stochastically(values: ValueType, bits: int) -> None:
-    vector, compressor = np.full(50, 4 / 3), Identity(values)
+    vector = np.full(50, 4 / 3)
+    compressor = Identity(values)
 
     sent = dense(compressor.compress(vector, draws()))
 

@@ -11,7 +11,8 @@ FloatType = Literal["float32", "float64"]
 
 
 def test_agrees_with_a_loop() -> None:
-    vector, rng = fresh_rng().standard_cauchy(200), fresh_rng(9)
+    vector = fresh_rng().standard_cauchy(200)
+    rng = fresh_rng(9)
 
     sent = dense(Natural().compress(vector, draws(9)))
 
@@ -30,7 +31,8 @@ def test_is_exact_for_powers_of_two_and_zero(values: FloatType) -> None:
 
 @pytest.mark.parametrize(("values", "least"), [("float32", 2.0**-126), ("float64", 2.0**-1022)])
 def test_is_unbiased_below_the_smallest_power(values: FloatType, least: float) -> None:
-    vector, source = np.array([least / 4, -least * 3 / 4]), draws()
+    vector = np.array([least / 4, -least * 3 / 4])
+    source = draws()
 
     sent = np.array([dense(Natural(values).compress(vector, source)) for _ in range(4000)]) / least
 

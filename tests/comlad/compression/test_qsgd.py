@@ -12,7 +12,8 @@ def norm_of(payload: Payload) -> float:
 
 @pytest.mark.parametrize("levels", [1, 2, 3, 4, 255, 65_535])
 def test_agrees_with_a_loop(levels: int) -> None:
-    vector, rng = fresh_rng().standard_cauchy(200), fresh_rng(9)
+    vector = fresh_rng().standard_cauchy(200)
+    rng = fresh_rng(9)
 
     payload = Qsgd(levels).compress(vector, draws(9))
 

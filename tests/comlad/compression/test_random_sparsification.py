@@ -52,7 +52,9 @@ def test_is_exact_if_all_coordinates_are_kept() -> None:
 
 
 def test_draws_every_subset_equally_often() -> None:
-    compressor, source, counts = RandomSparsification(2), draws(), dict.fromkeys(SETS, 0)
+    compressor = RandomSparsification(2)
+    source = draws()
+    counts = dict.fromkeys(SETS, 0)
 
     for _ in range(DRAWS):
         first, second = kept_indices(compressor.compress(np.ones(5), source))
@@ -72,7 +74,8 @@ class TestTheory:
     @pytest.mark.sampled
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])
     def test_mean_error_is_the_papers(self, keep: int) -> None:
-        compressor, source = RandomSparsification(keep, dtype="float64"), draws()
+        compressor = RandomSparsification(keep, dtype="float64")
+        source = draws()
 
         sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(DRAWS)])
 
@@ -202,7 +205,8 @@ class TestCommonMask:
             RandomSparsification(3, index=index, parts=parts)
 
     def test_is_one_linear_map(self) -> None:
-        first, second = VECTOR, fresh_rng().normal(size=8)
+        first = VECTOR
+        second = fresh_rng().normal(size=8)
 
         maps = [dense(self.COMMON.compress(x, draws_of_key()), 8) for x in (first, second)]
         together = dense(self.COMMON.compress(2 * first - 4 * second, draws_of_key()), 8)

@@ -73,7 +73,9 @@ def test_can_select_all_coordinates(dimension: int, kept: int) -> None:
 
 @pytest.mark.parametrize(("dimension", "kept"), [(6, 2), (6, 4)])
 def test_selects_every_subset_equally_often(dimension: int, kept: int) -> None:
-    rng, rounds, counts = fresh_rng(), 2000, dict[bytes, int]()
+    rng = fresh_rng()
+    rounds = 2000
+    counts = dict[bytes, int]()
 
     for _ in range(rounds):
         mask = keyed_subset(rng.bytes(16), dimension, kept, 1).tobytes()
@@ -129,7 +131,8 @@ def philox_block(key: bytes, counter: int) -> list[int]:
     block = [counter, 0, 0, 0]
     keys = [int.from_bytes(key[:8], "little"), int.from_bytes(key[8:], "little")]
     for _ in range(10):
-        one, two = 0xD2E7470EE14C6C93 * block[0], 0xCA5A826395121157 * block[2]
+        one = 0xD2E7470EE14C6C93 * block[0]
+        two = 0xCA5A826395121157 * block[2]
         block = [
             (two >> 64) ^ block[1] ^ keys[0],
             two & mask,

@@ -37,7 +37,8 @@ def test_is_exact_for_equal_coordinates(value: float, dimension: int) -> None:
 @pytest.mark.parametrize("fixed", [False, True])
 def test_agrees_with_a_loop(fixed: bool) -> None:
     compressor = FIXED if fixed else StochasticQuantization()
-    vector, rng = fresh_rng().normal(0, 2, 200), fresh_rng(9)
+    vector = fresh_rng().normal(0, 2, 200)
+    rng = fresh_rng(9)
 
     sent = dense(compressor.compress(vector, draws(9)))
 
@@ -82,7 +83,8 @@ class TestFixedRange:
 
     def test_has_no_delta(self) -> None:
         """E‖C(0)‖² = −Q a b: no δ bounds that (LAD, Definition 2)."""
-        zero, source = np.zeros(6), draws()
+        zero = np.zeros(6)
+        source = draws()
 
         squares = [(dense(FIXED.compress(zero, source)) ** 2).sum() for _ in range(4000)]
 

@@ -5,7 +5,8 @@ from comlad.compression import TernGrad
 
 
 def test_agrees_with_a_loop() -> None:
-    vector, rng = fresh_rng().normal(0, 2, 200), fresh_rng(9)
+    vector = fresh_rng().normal(0, 2, 200)
+    rng = fresh_rng(9)
 
     sent = dense(TernGrad().compress(vector, draws(9)))
 

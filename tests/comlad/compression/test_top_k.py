@@ -55,7 +55,8 @@ def test_agrees_with_a_sort() -> None:
 @pytest.mark.parametrize("keep", [1, 3, 8])
 def test_error_is_at_most_one_minus_alpha(keep: int) -> None:
     """With equality where all magnitudes are equal."""
-    compressor, rng = TopK(keep, dtype="float64"), fresh_rng()
+    compressor = TopK(keep, dtype="float64")
+    rng = fresh_rng()
     alpha = compressor.alpha(8)
 
     for _ in range(200):
@@ -94,7 +95,8 @@ def test_agrees_with_a_stable_sort(numbers: list[float], data: st.DataObject) ->
 
 @pytest.mark.parametrize(("length", "chunk"), [(5, 8), (100, 7), (70_001, 4096)])
 def test_keeps_the_largest_of_each_chunk_and_breaks_ties_by_index(length: int, chunk: int) -> None:
-    vector, count = np.random.default_rng(0).integers(-9, 10, length).astype(float), length // 3
+    vector = np.random.default_rng(0).integers(-9, 10, length).astype(float)
+    count = length // 3
 
     kept = TopK(count, chunk=chunk).compress(vector, draws()).indices
 

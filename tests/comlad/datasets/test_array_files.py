@@ -57,7 +57,8 @@ def test_accepts_a_last_line_without_newline(tmp_path: Path) -> None:
     assert samples.features.tolist() == [[1], [2]]
 
 
-PAIR, LABEL = "index:value", "label"
+PAIR = "index:value"
+LABEL = "label"
 
 
 @pytest.mark.parametrize(

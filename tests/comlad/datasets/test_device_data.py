@@ -266,7 +266,8 @@ def common(f: int, *stated: tuple[float, float]) -> tuple[float, float, str]:
     """The common mean and deviation, and the warnings."""
     scales = {i: Scales(*np.array(each, float)[:, None]) for i, each in enumerate(stated)}
     problem, warnings = with_common_scales(PROBLEM, scales, f)
-    (mean,), (deviation,) = problem.means or (), problem.deviations or ()
+    (mean,) = problem.means or ()
+    (deviation,) = problem.deviations or ()
     return mean, deviation, "\n".join(warnings)
 
 

@@ -52,7 +52,8 @@ class TestParquet:
     @pytest.fixture(autouse=True)
     def arrow(self, tmp_path: Path) -> None:
         self.pa = pytest.importorskip("pyarrow")
-        self.parquet, self.csv = str(tmp_path / "my.parquet"), str(tmp_path / "my.csv")
+        self.parquet = str(tmp_path / "my.parquet")
+        self.csv = str(tmp_path / "my.csv")
 
     def write(self, **columns: Any) -> None:
         """Write the same table as .parquet, in several row groups, and as .csv."""

@@ -218,7 +218,9 @@ class TestTheFirstMomentum:
 
     def errors(self, kind: str, drift: float, rounds: int = 400) -> NDArray[np.float64]:
         """v_i − ∇f_i of many devices, each with f_i(x) = ‖x‖²/2 and noise of variance 1."""
-        rng, devices, eta = fresh_rng(), 4000, 0.05
+        rng = fresh_rng()
+        devices = 4000
+        eta = 0.05
         estimator = ESTIMATORS.read({"kind": kind, "eta": eta, "start": "warm"})
         state: StateVectors = {}
         model = np.zeros(devices)  # a coordinate each

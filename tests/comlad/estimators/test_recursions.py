@@ -17,7 +17,12 @@ from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, RandomStream, device_generator, device_key, run_generator
 
-ROUNDS, DEVICES, DIMENSION, KEEP, RATE, SEED = 80, 4, 30, 6, 0.05, 3
+ROUNDS = 80
+DEVICES = 4
+DIMENSION = 30
+KEEP = 6
+RATE = 0.05
+SEED = 3
 
 TOP: dict[str, Any] = {"kind": "top-k", "keep": KEEP}
 RANDOM: dict[str, Any] = {"kind": "random-sparsification", "keep": KEEP}
@@ -96,7 +101,8 @@ def test_agrees_with_the_papers_recursion(
             compress = partial(compressed, prepared, compressor, i, t)
             estimates.append(device.round(s, old, aggregate, full_round, compress))
         aggregate = np.stack(estimates).mean(axis=0)
-        x_before, x = x, x - RATE * aggregate
+        x_before = x
+        x = x - RATE * aggregate
         assert outcome.skipped is None
         assert state.model.tobytes() == x.tobytes(), f"round {t}"
         assert_same_server_states(state.estimator_states, devices)

@@ -104,7 +104,8 @@ def check(tables: dict[str, Any], runner: Any) -> None:
 
 @pytest.mark.parametrize("row", FROM_SETTINGS, ids=lambda row: f"{row.a.name} + {row.b.name}")
 def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
-    tables, runner = triggering(row), RUNNERS.get(row.b.name)
+    tables = triggering(row)
+    runner = RUNNERS.get(row.b.name)
 
     with raises("conflict", row.a.key) as caught:
         check(tables, runner)

@@ -67,8 +67,10 @@ def test_byzantine_devices_take_no_class_away() -> None:
 
 
 def test_honest_devices_have_the_data_and_loss_of_a_run_without_the_others() -> None:
-    attacked, alone = krum(), krum("devices={count=9}")
-    model, honest = np.linspace(0, 1, 650) ** 2, np.delete(np.arange(12), [0, 5, 6])
+    attacked = krum()
+    alone = krum("devices={count=9}")
+    model = np.linspace(0, 1, 650) ** 2
+    honest = np.delete(np.arange(12), [0, 5, 6])
 
     gradients = attacked.objective.gradients(model, honest)
 
@@ -77,7 +79,8 @@ def test_honest_devices_have_the_data_and_loss_of_a_run_without_the_others() -> 
 
 
 def test_an_attacker_reads_the_same_subsets_as_the_server() -> None:
-    prepared, arguments = krum(), (np.ones(650), np.arange(12))
+    prepared = krum()
+    arguments = (np.ones(650), np.arange(12))
 
     gradients = secrets_of(prepared.experiment).load_objective().gradients(*arguments)
 

@@ -30,7 +30,8 @@ def test_is_due_at_regular_intervals_and_after_the_last_round() -> None:
 
 
 def test_measures_replies_as_often_as_models_unless_both_are_defaults() -> None:
-    seldom, often = small("evaluation.every=20"), small("evaluation.distances=1")
+    seldom = small("evaluation.every=20")
+    often = small("evaluation.distances=1")
 
     assert seldom.experiment.evaluation.distances == 20
     assert often.experiment.evaluation.distances == 1
@@ -45,7 +46,9 @@ def test_measures_replies_as_often_as_models_unless_both_are_defaults() -> None:
 def test_draws_the_sample_from_the_seed() -> None:
     model = np.random.default_rng(0).normal(size=650)
 
-    sampled, same, whole = images(200), images(200), images()
+    sampled = images(200)
+    same = images(200)
+    whole = images()
 
     assert sampled.evaluated.evaluate(model) == same.evaluated.evaluate(model)
     expected = dict(whole.evaluated.evaluate(model))

@@ -169,7 +169,8 @@ def test_chooses_components_without_a_warning(settings: str, aggregator: str) ->
     ],
 )
 def test_never_overrides_a_key(setting: str) -> None:
-    tables, key = written(setting), setting.partition("=")[0]
+    tables = written(setting)
+    key = setting.partition("=")[0]
 
     assert with_assignments(tables, [setting]) == tables
     assert not any(f"{key} = " in line for line in describe_filled_in(prepared(setting)))
@@ -184,7 +185,8 @@ def test_adds_no_pre_aggregator_to_a_chosen_aggregator(kind: str) -> None:
 
 @pytest.mark.parametrize("setting", ["compressor.keep=0.5", "estimator.decay=0.5"])
 def test_derives_its_defaults_only_from_its_own_keys(setting: str) -> None:
-    before, after = written(ROBUST), written(f"{ROBUST} {setting}")
+    before = written(ROBUST)
+    after = written(f"{ROBUST} {setting}")
 
     assert [name for name in after if after[name] != before[name]] == [setting.partition(".")[0]]
 

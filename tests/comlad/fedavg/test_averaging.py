@@ -75,7 +75,8 @@ def test_a_missing_client_does_not_lower_f() -> None:
 
 
 def test_the_first_number_of_a_client_stays() -> None:
-    (averaging, _), replies = weighted("mean", 0), [arrays(0, 1), arrays(4, 1)]
+    (averaging, _) = weighted("mean", 0)
+    replies = [arrays(0, 1), arrays(4, 1)]
 
     assert [run(averaging, [30, count], replies)[0] for count in (10, 10**9)] == [1, 1]
 

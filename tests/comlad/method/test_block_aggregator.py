@@ -44,7 +44,8 @@ def test_rows_give_the_aggregate_of_their_matrix(
     matrix.flags.writeable = False
     kept = np.flatnonzero(matrix[0]).astype(np.int32)
     vectors = [(kept, matrix[0, kept]), *((None, row) for row in matrix[1:])]
-    aggregation, width = Aggregation.of({"kind": rule, "before": before}), matrix.shape[1]
+    aggregation = Aggregation.of({"kind": rule, "before": before})
+    width = matrix.shape[1]
     context = Context(1, fresh_rng, weights=weights and np.array(weights))
 
     found = aggregation.by_blocks(Rows(vectors, width, matrix.dtype), context, np.empty(width))
@@ -64,7 +65,8 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
     rng = fresh_rng(n)
     matrix = rng.normal(size=(n, 45_001)) * (1 + spread * rng.random((n, 1)))
     rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
-    aggregation, context = Aggregation.of(NNM | {"kind": rule}), Context(f, fresh_rng)
+    aggregation = Aggregation.of(NNM | {"kind": rule})
+    context = Context(f, fresh_rng)
 
     found = aggregation.by_blocks(rows, context, np.empty(matrix.shape[1]))
 
@@ -105,7 +107,9 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
             downlink={"bits": 2},
             evaluation={"distances": 1},
         )
-        simulation, exact, close = Simulation(prepared), [], []
+        simulation = Simulation(prepared)
+        exact = []
+        close = []
         for _ in range(6):
             record = simulation.record(closed := simulation.run_round())
             sent = closed.state.sent
@@ -125,7 +129,8 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
 def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.aggregation._blocks.available_cores", lambda: 1)
     prepared = experiment(2**21)
-    state, values = initial_state(prepared), np.ones(2**21).tobytes()
+    state = initial_state(prepared)
+    values = np.ones(2**21).tobytes()
     tracemalloc.start()
     try:
         replies = replies_to(prepared, plan_round(prepared.method, state))

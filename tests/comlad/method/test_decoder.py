@@ -132,10 +132,12 @@ def test_decodes_the_mean_of_the_minibatch_gradients_under_attack(
         step={"learning_rate": 0.1},
     )
     objective: Any = prepared.objective
-    plans, drawn = list[Assignment](), set[bytes]()
+    plans = list[Assignment]()
+    drawn = set[bytes]()
 
     for state, outcome in simulate(prepared, lambda plan, _: plans.append(plan)):
-        batch, minibatches = prepared.device_group().tasks(plans[-1]), dict[int, Any]()
+        batch = prepared.device_group().tasks(plans[-1])
+        minibatches = dict[int, Any]()
         for k, samples in zip(batch.subsets.flat, batch.samples or (), strict=True):
             assert np.array_equal(minibatches.setdefault(int(k), samples), samples)
         models = np.tile(batch.model, (9, 1))

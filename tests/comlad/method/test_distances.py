@@ -42,7 +42,8 @@ def test_are_measured_from_the_aggregate() -> None:
 def test_are_measured_only_on_request() -> None:
     prepared = uncompressed(aggregator={"kind": "mean"})
     payloads = dict(enumerate(payloads_for(prepared, first_plan(prepared))))
-    state, plan = initial_state(prepared), first_plan(prepared)
+    state = initial_state(prepared)
+    plan = first_plan(prepared)
 
     assert close_with(prepared, plan, state, payloads)[1].distances == {}
     assert close(prepared, payloads).distances.keys() == set(range(5))
@@ -99,7 +100,8 @@ def test_are_accurate_for_vectors_near_the_aggregate(width: int) -> None:
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -> None:
-    rng, width = fresh_rng(), 1000
+    rng = fresh_rng()
+    width = 1000
     aggregate = rng.normal(size=width) * (rng.random(width) < 0.3)
     payloads = []
     for device in range(4):

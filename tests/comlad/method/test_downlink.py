@@ -47,10 +47,8 @@ class TestOwnSubsets:
         assert own.subsets.tolist() == expected.tolist()
 
     def test_do_not_change_honest_messages(self) -> None:
-        honest, own = (
-            small("devices.byzantine=0", attack=None),
-            small("devices.byzantine=0", OWN, attack=None),
-        )
+        honest = small("devices.byzantine=0", attack=None)
+        own = small("devices.byzantine=0", OWN, attack=None)
 
         sent = [dense(payload) for payload in payloads_for(honest, first_plan(honest))]
         also = [dense(payload) for payload in payloads_for(own, first_plan(own))]

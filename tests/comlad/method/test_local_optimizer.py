@@ -71,19 +71,20 @@ class TestEveryPreset:
             coordinates, "sign-flip", *settings, rounds=7, coding={"tasks": "fixed"}
         )
         participation = [Participation()] * 7
-        participation[1], participation[4] = (
-            Participation(frozenset([4])),
-            Participation(rejected={4: "no"}),
-        )
-        data, compressor = prepared.data.train, prepared.experiment.compressor
+        participation[1] = Participation(frozenset([4]))
+        participation[4] = Participation(rejected={4: "no"})
+        data = prepared.data.train
+        compressor = prepared.experiment.compressor
         z, labels = (data[name][-data["sizes"][4] :] for name in ("features", "targets"))
 
         kept = np.zeros(Q), np.zeros(Q), 0
         for assignment, sent in messages(prepared, participation):
-            (error, momentum, steps), w = kept, assignment.model
+            (error, momentum, steps) = kept
+            w = assignment.model
             y = w - (1 - 0.7 / 2.125) ** 3 * error if coordinates == "round-robin" else w
             for _ in range(3):
-                gradient, steps = (z @ y - labels) @ z / len(z), steps + 1
+                gradient = (z @ y - labels) @ z / len(z)
+                steps = steps + 1
                 momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))
                 y = y - 0.01 * min(steps / 8, 1) * momentum
             change = w - y + (0.95 * error if coordinates == "top-k" else 0)
@@ -153,7 +154,8 @@ class TestAttacks:
     def test_train_each_device_once_per_round(
         self, coordinates: str, kind: str, monkeypatch: Any
     ) -> None:
-        calls, train = list[object](), LocalTraining.optimize
+        calls = list[object]()
+        train = LocalTraining.optimize
 
         def counted(*arguments: Any) -> Any:
             calls.append(arguments)
@@ -167,7 +169,8 @@ class TestAttacks:
     def test_lone_reverses_earlier_messages_with_the_median_norm(self, coordinates: str) -> None:
         rounds = [sent for _, sent in messages(attacked(coordinates, "lone"))]
 
-        honest, lone = rounds[-1][:4], rounds[-1][4]
+        honest = rounds[-1][:4]
+        lone = rounds[-1][4]
         median = np.median(np.linalg.norm(honest, axis=1))
         assert np.linalg.norm(lone) == pytest.approx(median, rel=0.02)
         assert lone @ np.array(rounds)[:, :4].sum(axis=(0, 1)) < 0
@@ -188,14 +191,17 @@ def optimizer_steps(
     objective: Any, device: int, optimizer: dict[str, Any], x: Any, kept: Any
 ) -> Any:
     """The change of the model in two steps, and the new moments and step count."""
-    (first, second, steps), y, rate = kept, x, optimizer["learning_rate"]
+    (first, second, steps) = kept
+    y = x
+    rate = optimizer["learning_rate"]
     for step in (steps + 1, steps + 2):
         (gradient,) = objective.gradients(y, np.array([device]))
         if optimizer is SGD:
             first = 0.5 * first + gradient
             y = y - rate * first
         else:
-            first, second = 0.9 * first + 0.1 * gradient, 0.999 * second + 0.001 * gradient**2
+            first = 0.9 * first + 0.1 * gradient
+            second = 0.999 * second + 0.001 * gradient**2
             scale = np.sqrt(second / (1 - 0.999**step)) + 1e-8
             y = y * (1 - rate * 0.01) - rate * first / (1 - 0.9**step) / scale
     return x - y, (first, second, steps + 2)
@@ -225,7 +231,9 @@ def test_every_estimator_follows_its_recursion_despite_lost_replies_and_restarts
     participation[0] = participation[3] = Participation(missing=frozenset([1]))
     participation[4] = Participation(missing=frozenset([1]), rejected={2: "malformed"})
     devices = [RECURSIONS[kind](6, **LETTERS) for _ in range(3)]
-    moments, x, snapshot = [(0.0, 0.0, 0)] * 3, prepared.initial_model(), None
+    moments = [(0.0, 0.0, 0)] * 3
+    x = prepared.initial_model()
+    snapshot = None
 
     def compress(mask_key: bytes, vector: Any) -> Any:
         return dense(prepared.method.compressor.compress(vector, draws(0, mask_key)))
@@ -233,7 +241,8 @@ def test_every_estimator_follows_its_recursion_despite_lost_replies_and_restarts
     for lost in participation:
         simulation = Simulation(prepared, participation=participation, snapshot=snapshot)
         simulation.record(closed := simulation.run_round())
-        snapshot, estimates = simulation.snapshot(), []
+        snapshot = simulation.snapshot()
+        estimates = []
         masked = partial(compress, closed.opened.plan.common_mask_key)
         for i in sorted({0, 1, 2} - lost.missing - lost.rejected.keys()):
             change, moments[i] = optimizer_steps(prepared.objective, i, optimizer, x, moments[i])

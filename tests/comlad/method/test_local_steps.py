@@ -27,7 +27,8 @@ UNEVEN: dict[str, Any] = {
 def fedavg(prepared: Prepared, rounds: int, steps: int, rate: float) -> NDArray[np.float64]:
     """The model of FedAvg with all samples in each step, written out for least squares."""
     data = prepared.data.train
-    features, targets = data["features"].astype(float), data["targets"].astype(float)
+    features = data["features"].astype(float)
+    targets = data["targets"].astype(float)
     ends = np.cumsum(data["sizes"])[:-1].tolist()
     subsets = list(zip(np.split(features, ends), np.split(targets, ends), strict=True))
     assert len({len(labels) for _, labels in subsets}) > 1
@@ -83,7 +84,8 @@ def test_draw_a_new_minibatch_for_each_step() -> None:
 
 
 def test_do_not_depend_on_the_other_subsets() -> None:
-    whole, own = small(**UNEVEN), np.array([1, 4])
+    whole = small(**UNEVEN)
+    own = np.array([1, 4])
     objective: Any = whole.objective
     train = select_subsets(whole.data.train, own, objective.scales)
     part = whole.experiment.problem.objective(Data(train))

@@ -55,7 +55,8 @@ def test_lets_draco_decode_the_masked_mean(
         compressor=compressor,
         step={"learning_rate": 1.0},
     )
-    state, plan = initial_state(prepared), first_plan(prepared)
+    state = initial_state(prepared)
+    plan = first_plan(prepared)
     payloads = dict(enumerate(payloads_for(prepared, plan)))
 
     after, outcome = close_with(prepared, plan, state, payloads)
@@ -101,7 +102,8 @@ def test_aggregating_the_sent_values_equals_aggregating_the_matrix(
     )
     whole = with_dense_aggregator(lean)
 
-    (*_, (state, _)), (*_, (expected, _)) = simulate(lean), simulate(whole)
+    (*_, (state, _)) = simulate(lean)
+    (*_, (expected, _)) = simulate(whole)
 
     assert state.model.any()
     assert state.model == pytest.approx(expected.model, rel=1e-5)

@@ -28,7 +28,8 @@ from comlad.method import _sparse
 
 Vector = NDArray[np.float64]
 
-Q, KEPT = 150_000, 1500
+Q = 150_000
+KEPT = 1500
 
 
 def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> Prepared:
@@ -55,8 +56,10 @@ def sparse_payloads(count: int = 20) -> dict[int, Payload]:
 @pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
 def test_blocks_do_not_change_the_result(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_sparse, "_BLOCK", 1000)
-    prepared, payloads = sparse_run(kind), sparse_payloads()
-    plan, before = first_plan(prepared), initial_state(prepared)
+    prepared = sparse_run(kind)
+    payloads = sparse_payloads()
+    plan = first_plan(prepared)
+    before = initial_state(prepared)
 
     state, _ = close_with(prepared, plan, before, payloads)
 
@@ -84,9 +87,11 @@ class Doubled(Plain):
 
 @pytest.mark.long
 def test_runs_the_server_half_of_a_subclass_of_plain() -> None:
-    prepared, payloads = sparse_run("mean", 5), sparse_payloads(5)
+    prepared = sparse_run("mean", 5)
+    payloads = sparse_payloads(5)
     doubled = replace(prepared, experiment=replace(prepared.experiment, estimator=Doubled()))
-    plan, before = first_plan(prepared), initial_state(prepared)
+    plan = first_plan(prepared)
+    before = initial_state(prepared)
 
     state, _ = close_with(doubled, plan, before, payloads)
 
@@ -122,7 +127,8 @@ class MeanAroundPrevious:
 
 
 def test_passes_the_same_block_of_the_previous_aggregate() -> None:
-    prepared, payloads = sparse_run(count=5), sparse_payloads(5)
+    prepared = sparse_run(count=5)
+    payloads = sparse_payloads(5)
     rule = Aggregation(MeanAroundPrevious())
     prepared = replace(prepared, experiment=replace(prepared.experiment, aggregator=rule))
     before = replace(initial_state(prepared), aggregate=np.arange(float(Q)))
@@ -151,8 +157,10 @@ def test_keeps_the_aggregate_only_if_the_aggregator_uses_it(
 
 
 def test_needs_less_memory_than_three_models() -> None:
-    prepared, payloads = sparse_run(count=5), sparse_payloads(5)
-    plan, before = first_plan(prepared), initial_state(prepared)
+    prepared = sparse_run(count=5)
+    payloads = sparse_payloads(5)
+    plan = first_plan(prepared)
+    before = initial_state(prepared)
     tracemalloc.start()
     try:
         close_with(prepared, plan, before, payloads)

@@ -25,7 +25,8 @@ from comlad_lab.verify import verify
 BUDGET = "local.steps=4", "local.budget_s=0.4"
 # Devices 0, 1 and 4 have time for one, three and two steps. Device 4 attacks.
 SPEEDS = "network.compute_s=[1.0, 0.13, 0.01, 0.01, 0.2, 0.01, 0.01, 0.01, 0.01]"
-PLAIN, OPTIMIZER = FEATURES["local-steps"], FEATURES["diloco"]
+PLAIN = FEATURES["local-steps"]
+OPTIMIZER = FEATURES["diloco"]
 CASES = {
     "plain": PLAIN,
     "several-subsets": [*PLAIN, *FEATURES["lad"]],
@@ -132,11 +133,13 @@ def test_warmup_follows_the_steps_that_were_taken() -> None:
     data = prepared.data.train
     z, labels = (data[name][-data["sizes"][4] :] for name in ("features", "targets"))
 
-    momentum, done = np.zeros(200), 0
+    momentum = np.zeros(200)
+    done = 0
     for model, sent in updates(prepared, 4):
         y = model
         for _ in range(2):
-            gradient, done = (z @ y - labels) @ z / len(z), done + 1
+            gradient = (z @ y - labels) @ z / len(z)
+            done = done + 1
             momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))
             y = y - 0.01 * min(done / 7, 1) * momentum
 

@@ -66,7 +66,9 @@ def test_loses_the_opportunities_of_a_trace_during_an_outage(tmp_path: Path) -> 
 
 
 def test_lets_small_packets_share_an_opportunity(tmp_path: Path) -> None:
-    channel, now, times = Channel(trace_of(tmp_path, "100\n200\n")), 0.05, []
+    channel = Channel(trace_of(tmp_path, "100\n200\n"))
+    now = 0.05
+    times = []
 
     for _ in range(31):
         times.append(now := channel.departure(now, 50))

@@ -40,7 +40,8 @@ SAMPLES = {"a": 10, "b": 60, "c": 30}
 
 def reply(change: int, kind: str = "FULL", steps: int = 1) -> FLModel:
     params = {name: (kind == "FULL") * array + np.int64(change) for name, array in MODEL.items()}
-    metrics, meta = {"loss": change, "notes": {}}, {"NUM_STEPS_CURRENT_ROUND": steps}
+    metrics = {"loss": change, "notes": {}}
+    meta = {"NUM_STEPS_CURRENT_ROUND": steps}
     return FLModel(params=params, params_type=kind, metrics=metrics, meta=meta)
 
 

@@ -104,7 +104,8 @@ def test_clips_a_gradient_of_which_a_square_underflows() -> None:
 def test_a_large_regularizer_does_not_round_the_noise_away() -> None:
     """Otherwise the rounding would reveal on which side of a threshold the exact sum lies."""
     objective, _ = neighbours({"kind": "ridge-regression"})
-    model, clips = np.zeros(objective.dimension), np.ones(RECORDS)
+    model = np.zeros(objective.dimension)
+    clips = np.ones(RECORDS)
     objective.clipped_gradients = lambda *_: np.full((1, len(model)), 0.999 * RECORDS)
     objective.regularizer_gradient = lambda _: 2.0**53  # where floats are 2 apart
 

@@ -127,7 +127,8 @@ class TestEveryProblem:
         assert differ(load(given), load(table | {"data_seed": 1}))
 
     def test_gradients_from_decoded_data_have_the_same_bits(self, table: dict[str, Any]) -> None:
-        objective, encoded = objective_of(table), encode_dataset(load(table).train)
+        objective = objective_of(table)
+        encoded = encode_dataset(load(table).train)
 
         arrived = Data(decode_dataset(b"".join(encoded.pieces), encoded.digest().sha256))
 
@@ -157,7 +158,8 @@ PARTIAL = [table for table in TABLES if hasattr(objective_of(table), "gradients_
 @pytest.mark.parametrize("dimension", [12, 9000])
 def test_some_coordinates_have_the_bits_of_all(table: dict[str, Any], dimension: int) -> None:
     objective: Any = objective_of(table | {"dimension": dimension})
-    model, subsets = somewhere(objective), np.array([4, 0, 1])
+    model = somewhere(objective)
+    subsets = np.array([4, 0, 1])
     kept = np.flatnonzero(fresh_rng().random(dimension) < 0.4)
 
     some = objective.gradients_at(model, subsets, kept)
@@ -183,7 +185,8 @@ class TestFiniteSumObjectives:
         self, table: dict[str, Any], max_size: int
     ) -> None:
         objective = sampled(table)
-        model, rng = somewhere(objective), fresh_rng(max_size)
+        model = somewhere(objective)
+        rng = fresh_rng(max_size)
         subsets = rng.integers(N, size=9)
         samples = [
             rng.integers(objective.sizes[k], size=rng.integers(max_size) + 1) for k in subsets
@@ -201,7 +204,8 @@ class TestFiniteSumObjectives:
         self, table: dict[str, Any], count: int
     ) -> None:
         objective = sampled(table)
-        model, subsets = somewhere(objective), np.array([1, 4, 4])
+        model = somewhere(objective)
+        subsets = np.array([1, 4, 4])
         batches = [np.arange(count) % objective.sizes[k] for k in subsets]
         longer = np.zeros(7, np.intp)
 
@@ -212,7 +216,8 @@ class TestFiniteSumObjectives:
 
     def test_all_samples_give_the_gradient(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
-        model, everything = somewhere(objective), [np.arange(size) for size in objective.sizes]
+        model = somewhere(objective)
+        everything = [np.arange(size) for size in objective.sizes]
 
         estimates = objective.sampled_gradients(model, np.arange(N), everything)
 
@@ -220,7 +225,8 @@ class TestFiniteSumObjectives:
 
     def test_single_samples_give_the_gradient_on_average(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
-        model, subset = somewhere(objective), 2
+        model = somewhere(objective)
+        subset = 2
         singles = [np.array([sample]) for sample in range(objective.sizes[subset])]
 
         estimates = objective.sampled_gradients(model, np.full(len(singles), subset), singles)
@@ -230,7 +236,8 @@ class TestFiniteSumObjectives:
 
     def test_repeated_samples_count_repeatedly(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
-        model, last = somewhere(objective), int(objective.sizes[3]) - 1
+        model = somewhere(objective)
+        last = int(objective.sizes[3]) - 1
         singles = [np.array([0]), np.array([last])]
 
         (mean,) = objective.sampled_gradients(model, np.array([3]), [np.array([0, last, last])])
@@ -247,7 +254,9 @@ class TestFiniteSumObjectives:
 
     def test_does_not_modify_its_arguments(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
-        model, subsets, chosen = somewhere(objective), np.array([1, 2]), np.array([0])
+        model = somewhere(objective)
+        subsets = np.array([1, 2])
+        chosen = np.array([0])
         for array in (model, subsets, chosen):
             array.flags.writeable = False
 
@@ -259,12 +268,14 @@ class TestFiniteSumObjectives:
         assert first == again
 
     def test_bits_do_not_depend_on_subsets_without_samples(self, table: dict[str, Any]) -> None:
-        whole, own = sampled(table), np.array([2, 3])
+        whole = sampled(table)
+        own = np.array([2, 3])
         train = select_subsets(load(table).train, own, whole.scales)
 
         part = cast("_Sampled", PROBLEMS.read(table).objective(Data(train)))
 
-        model, chosen = somewhere(whole), [np.array([0])] * 2
+        model = somewhere(whole)
+        chosen = [np.array([0])] * 2
         for few, every in ((part, whole), (flipped(part), flipped(whole))):
             gradients = few.gradients(model, own), few.sampled_gradients(model, own, chosen)
             expected = every.gradients(model, own), every.sampled_gradients(model, own, chosen)
@@ -274,7 +285,8 @@ class TestFiniteSumObjectives:
     def test_flipped_labels_change_the_gradients(self, table: dict[str, Any]) -> None:
         objective = sampled(table)
         opposite = flipped(objective)
-        model, everything = somewhere(objective), [np.arange(size) for size in objective.sizes]
+        model = somewhere(objective)
+        everything = [np.arange(size) for size in objective.sizes]
 
         estimates = opposite.sampled_gradients(model, np.arange(N), everything)
 
@@ -293,14 +305,17 @@ SCALED = [
 @pytest.mark.parametrize("table", SCALED, ids=name_of)
 class TestScales:
     def test_replace_the_factor_of_a_subsets_sum(self, table: dict[str, Any]) -> None:
-        whole, data = sampled(table), load(table)
+        whole = sampled(table)
+        data = load(table)
         scales = 1 / data.train["sizes"].astype(float)
 
         means = cast(
             "_Sampled", PROBLEMS.read(table).objective(Data({**data.train, "scales": scales}))
         )
 
-        model, subsets, chosen = somewhere(whole), np.arange(N), [np.array([0])] * N
+        model = somewhere(whole)
+        subsets = np.arange(N)
+        chosen = [np.array([0])] * N
         factors = (scales / whole.scales)[:, None]
         assert means.gradients(model, subsets) == pytest.approx(
             factors * whole.gradients(model, subsets)

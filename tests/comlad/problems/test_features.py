@@ -33,7 +33,8 @@ def test_bytes_give_the_gradients_of_scaled_features(
         for features in (PIXELS / 255, PIXELS)
     )
 
-    model, subsets = fresh_rng().normal(size=scaled.dimension), np.arange(2)
+    model = fresh_rng().normal(size=scaled.dimension)
+    subsets = np.arange(2)
     expected = scaled.gradients(model, subsets)
     assert pixels.gradients(model, subsets).tobytes() == expected.tobytes()
     assert pixels.loss(model) == pytest.approx(scaled.loss(model))

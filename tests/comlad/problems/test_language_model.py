@@ -100,8 +100,11 @@ def test_checkpointing_recomputes_layers_for_the_same_gradient(
         prepared(model=f"{FILE}:{name}", tokenizer="base", **keys).objective
         for name in ("llama", model)
     )
-    x, subsets, calls = plain.initial(fresh_rng()), np.array([0]), list[None]()
-    expected, forward = plain.gradients(x, subsets), LlamaAttention.forward
+    x = plain.initial(fresh_rng())
+    subsets = np.array([0])
+    calls = list[None]()
+    expected = plain.gradients(x, subsets)
+    forward = LlamaAttention.forward
 
     def counted(*arguments: Any, **options: Any) -> Any:
         calls.append(None)

@@ -80,7 +80,9 @@ def test_gradient_of_an_empty_subset_is_zero() -> None:
 
 def test_clips_replaced_samples_by_their_own_norms() -> None:
     objective, model = random_samples(3)
-    subset, row, clips = np.array([1]), OFFSETS[[1]], np.full(11, 1e-3)
+    subset = np.array([1])
+    row = OFFSETS[[1]]
+    clips = np.full(11, 1e-3)
     objective.clipped_gradients(model, subset, clips)
 
     changed = objective.with_samples(row, np.full((1, 3), 100.0), np.zeros(1))

@@ -52,7 +52,8 @@ def test_loads_arrays_from_a_file(tmp_path: Path) -> None:
     model = fresh_rng().normal(0, 1, 100)
     assert objective.loss(model) == drawn.loss(model)
     subsets = np.arange(100)
-    from_file, generated = objective.gradients(model, subsets), drawn.gradients(model, subsets)
+    from_file = objective.gradients(model, subsets)
+    generated = drawn.gradients(model, subsets)
     assert from_file.tobytes() == generated.tobytes()
 
 
@@ -68,7 +69,8 @@ def test_file_determines_the_dimension(tmp_path: Path) -> None:
 def test_bits_do_not_depend_on_the_number_of_rows(dimension: int, subsets: int) -> None:
     problem = LinearRegression(dimension)
     objective = problem.objective(problem.load(100, 0))
-    model, chosen = fresh_rng().normal(0, 1, dimension), fresh_rng(1).permutation(100)[:subsets]
+    model = fresh_rng().normal(0, 1, dimension)
+    chosen = fresh_rng(1).permutation(100)[:subsets]
 
     together = objective.gradients(model, chosen)
 

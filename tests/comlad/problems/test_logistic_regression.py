@@ -71,7 +71,8 @@ class TestFormula:
 
         gradients = objective.gradients(self.MODEL, np.array([0, 1]))
 
-        first, second = 1 / (1 + np.exp(-1.5)), 1 / (1 + np.exp(-1))
+        first = 1 / (1 + np.exp(-1.5))
+        second = 1 / (1 + np.exp(-1))
         expected = np.array(
             [2 / 3 * first * np.array([-1 + 3, -2]), 2 / 3 * second * np.array([0, -1])]
         )
@@ -79,7 +80,8 @@ class TestFormula:
 
     @pytest.mark.parametrize("regularizer", ["l2", "non-convex"])
     def test_regularizer_is_zero_at_zero(self, regularizer: str) -> None:
-        with_it, without = tiny(regularizer=regularizer), tiny(regularization=0.0)
+        with_it = tiny(regularizer=regularizer)
+        without = tiny(regularization=0.0)
 
         zero = np.zeros(2)
 
@@ -238,7 +240,8 @@ class TestAccuracy:
 
 
 def test_flipped_labels_change_the_loss_only() -> None:
-    objective, model = tiny(regularization=0.0), np.array([1.0, -2.0])
+    objective = tiny(regularization=0.0)
+    model = np.array([1.0, -2.0])
 
     flipped = objective.with_flipped_labels()
 

@@ -147,7 +147,9 @@ def test_rejects_invalid_data(key: list[Any], subsets: list[Any]) -> None:
 
 def test_the_first_coordinates_alone_have_the_bits_of_the_whole_gradient() -> None:
     problem = Quadratic(dimension=20_000)
-    objective, model, subsets = problem.objective(problem.load(3, 0)), np.ones(20_000), np.arange(3)
+    objective = problem.objective(problem.load(3, 0))
+    model = np.ones(20_000)
+    subsets = np.arange(3)
 
     first = objective.gradients_at(model, subsets, np.arange(1000))
 

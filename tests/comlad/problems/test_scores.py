@@ -14,8 +14,10 @@ from comlad.problems import PROBLEMS, scores
 @pytest.mark.parametrize("classes", [2, 4])
 def test_auc_and_f1_agree_with_scikit_learn_even_with_ties(classes: int) -> None:
     rows = fresh_rng().integers(12, size=200)
-    logits, labels = fresh_rng(1).normal(size=(12, classes))[rows], np.arange(200) % classes
-    odds, average = softmax(logits, axis=1), "binary" if classes == 2 else "macro"
+    logits = fresh_rng(1).normal(size=(12, classes))[rows]
+    labels = np.arange(200) % classes
+    odds = softmax(logits, axis=1)
+    average = "binary" if classes == 2 else "macro"
 
     found = scores(logits, labels)
 
@@ -46,7 +48,8 @@ def test_auc_needs_two_classes_and_finite_outputs() -> None:
 def test_held_out_loss_excludes_the_regularizer(table: dict[str, Any]) -> None:
     problem = PROBLEMS.read(table)
     objective: Any = problem.objective(data := problem.load(2, 0))
-    model, labels = fresh_rng().normal(0, 0.1, objective.dimension), data.held_out["labels"]
+    model = fresh_rng().normal(0, 0.1, objective.dimension)
+    labels = data.held_out["labels"]
     outputs = objective.outputs(model, data.held_out["features"]).astype(np.float64)
 
     found = objective.evaluate(model)["held_out_loss"]

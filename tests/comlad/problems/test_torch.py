@@ -19,7 +19,8 @@ from comlad.problems import PROBLEMS
 pytestmark = pytest.mark.torch
 
 FILE = Path(__file__).parents[2] / "torch_nets.py"
-N, SIZES = 4, np.array([7, 12, 5, 6])
+N = 4
+SIZES = np.array([7, 12, 5, 6])
 MODELS = ["tiny", "dropout", "tied", "frozen", "keeps_outputs"]
 
 
@@ -48,8 +49,10 @@ def start(objective: Any, seed: int = 0) -> NDArray[np.float64]:
 class TestGradients:
     @pytest.mark.parametrize("model", MODELS)
     def test_bits_do_not_depend_on_the_other_rows(self, model: str) -> None:
-        network, rng = objective(model), fresh_rng()
-        x, subsets = start(network).astype(np.float32), rng.integers(N, size=12)
+        network = objective(model)
+        rng = fresh_rng()
+        x = start(network).astype(np.float32)
+        subsets = rng.integers(N, size=12)
         samples = [rng.integers(SIZES[k], size=rng.integers(1, 6)) for k in subsets]
 
         together = network.sampled_gradients(x, subsets, samples)
@@ -62,7 +65,8 @@ class TestGradients:
     @pytest.mark.parametrize("model", ["tiny", "dropout"])
     def test_of_local_steps_do_not_depend_on_the_other_rows(self, model: str) -> None:
         network: Any = LocalTraining(objective(model), Local(3, 0.1))
-        x, subsets = start(network).astype(np.float32), np.array([0, 1, 2, 3, 0])
+        x = start(network).astype(np.float32)
+        subsets = np.array([0, 1, 2, 3, 0])
         samples = [fresh_rng(row).integers(5, size=(3, 2)) for row in range(5)]
 
         together = network.sampled_gradients(x, subsets, samples)
@@ -75,14 +79,16 @@ class TestGradients:
 
     @pytest.mark.parametrize("model", ["mlp", "dropout"])
     def test_bits_do_not_depend_on_subsets_without_samples(self, model: str) -> None:
-        whole, own = objective(model), np.array([2])
+        whole = objective(model)
+        own = np.array([2])
         # Subset 2 lacks the highest label.
         labels = np.where(np.repeat(np.arange(N), SIZES) == 2, 0, images()["labels"])
         train: Any = select_subsets(images() | {"labels": labels}, own, whole.scales)
 
         part = objective(model, **train)
 
-        x, chosen = start(whole).astype(np.float32), [np.array([3, 0])]
+        x = start(whole).astype(np.float32)
+        chosen = [np.array([3, 0])]
         whole = objective(model, labels=labels)
         expected = whole.sampled_gradients(x, own, chosen)
         assert part.sampled_gradients(x, own, chosen).tobytes() == expected.tobytes()
@@ -90,7 +96,8 @@ class TestGradients:
 
     def test_agree_with_the_loss(self) -> None:
         network = objective()
-        x, direction = start(network), fresh_rng(1).normal(0, 1, network.dimension)
+        x = start(network)
+        direction = fresh_rng(1).normal(0, 1, network.dimension)
 
         gradient = network.gradients(x, np.arange(N)).mean(axis=0)
 
@@ -100,7 +107,8 @@ class TestGradients:
 
     def test_single_samples_give_the_gradient_on_average(self) -> None:
         network = objective()
-        x, singles = start(network), [np.array([sample]) for sample in range(SIZES[1])]
+        x = start(network)
+        singles = [np.array([sample]) for sample in range(SIZES[1])]
 
         estimates = network.sampled_gradients(x, np.full(len(singles), 1), singles)
 
@@ -117,7 +125,8 @@ class TestGradients:
         assert objective().gradients(x, np.arange(N)) == pytest.approx(whole, abs=1e-5)
 
     def test_flipped_labels_change_them(self) -> None:
-        network, relabelled = objective(), objective(labels=2 - images()["labels"])
+        network = objective()
+        relabelled = objective(labels=2 - images()["labels"])
         x = start(network)
 
         flipped = network.with_flipped_labels().gradients(x, np.arange(N))
@@ -127,7 +136,8 @@ class TestGradients:
 
     def test_dropout_changes_with_the_model(self) -> None:
         network = objective("dropout")
-        x, k = start(network), np.array([1])
+        x = start(network)
+        k = np.array([1])
 
         first, again = (network.gradients(x, k) for _ in range(2))
         moved = network.gradients(np.nextafter(x, np.inf, dtype=np.float32), k)
@@ -148,7 +158,8 @@ class TestModule:
         import torch
 
         before = torch.get_rng_state()
-        first, second = objective("lazy"), objective("lazy")
+        first = objective("lazy")
+        second = objective("lazy")
 
         assert start(first).tobytes() == start(second).tobytes() != start(first, 1).tobytes()
         assert torch.equal(torch.get_rng_state(), before)
@@ -158,7 +169,8 @@ class TestModule:
         import torch
         import torch_nets
 
-        network, data = objective(model), images()
+        network = objective(model)
+        data = images()
         x = start(network)
 
         module = getattr(torch_nets, model)()
@@ -190,7 +202,8 @@ class TestModule:
         assert objective(model, features=flat).dimension == objective(model).dimension
 
     def test_cnn_has_431080_parameters_for_mnist(self) -> None:
-        pixels, labels = np.zeros((10, 28, 28), np.uint8), np.arange(10)
+        pixels = np.zeros((10, 28, 28), np.uint8)
+        labels = np.arange(10)
 
         cnn = objective("cnn", features=pixels, labels=labels, sizes=np.array([10]))
 
@@ -280,6 +293,7 @@ def test_mean_squared_error_refuses_names(tmp_path: Path) -> None:
 
 
 def test_own_loss() -> None:
-    plain, smoothed = objective(), objective(loss="smoothed")
+    plain = objective()
+    smoothed = objective(loss="smoothed")
 
     assert smoothed.loss(start(plain)) != plain.loss(start(plain))

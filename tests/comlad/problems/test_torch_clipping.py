@@ -18,7 +18,8 @@ from comlad.problems import PROBLEMS
 pytestmark = pytest.mark.torch
 
 FILE = Path(__file__).parents[2] / "torch_nets.py"
-FIRST, COUNT = np.zeros(1, np.intp), 7
+FIRST = np.zeros(1, np.intp)
+COUNT = 7
 IMAGES = fresh_rng().random((COUNT, 8, 8), np.float32)
 
 
@@ -56,7 +57,8 @@ def test_is_the_sum_over_each_sample_alone(name: str) -> None:
 def test_a_sample_adds_at_most_the_clip_and_changes_no_other(name: str, value: float) -> None:
     features = IMAGES.copy()
     features[0] = value
-    usual, extreme = network(name), network(name, features)
+    usual = network(name)
+    extreme = network(name, features)
     without = np.arange(COUNT).clip(max=1.0)
 
     for size in (1, 1e15):
@@ -91,7 +93,8 @@ def test_refuses_a_module_that_vmap_cannot_run() -> None:
 
 
 def test_the_best_test_reaches_the_bound_and_no_more() -> None:
-    objectives, draws = neighbours(table("mlp")), 4000
+    objectives = neighbours(table("mlp"))
+    draws = 4000
     model = objectives[0].initial(fresh_rng())
     model[-2] = 1e4  # so that the long record, of class 1, is classified wrongly
 

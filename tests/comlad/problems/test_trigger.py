@@ -44,7 +44,8 @@ def test_equals_an_edit_of_the_source(
 ) -> None:
     rng = np.random.default_rng(0)
     features = (rng.random((60, *shape)) * (1 if dtype is float else 255)).astype(dtype)
-    labels, edited = np.arange(60) % 2 * 5 + 2, features.copy()
+    labels = np.arange(60) % 2 * 5 + 2
+    edited = features.copy()
     edited[place] = value
     np.savez(
         file := tmp_path / "data.npz",
@@ -57,7 +58,8 @@ def test_equals_an_edit_of_the_source(
         keys | {"data": str(file), "standardize": standardize, "split": "iid"}
     )
     data = problem.load(1, 0)
-    objective, chosen = problem.objective(data), read_fields(Trigger, trigger | {"target": 7})
+    objective = problem.objective(data)
+    chosen = read_fields(Trigger, trigger | {"target": 7})
     marked = problem.encoded(data.encoding, edited, np.ones(60, np.int64))
     expected = problem.objective(replace(data, train={**data.train, **marked}))
 

@@ -34,7 +34,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def prepared(labels: Any, tables: Any = None, features: Any = X, **keys: Any) -> Any:
     """A run that trains on all samples, and tests on the same samples sorted by label."""
     order = labels.reshape(len(labels), -1)[:, 0].argsort()
-    x, y = features[order], labels[order]
+    x = features[order]
+    y = labels[order]
     np.savez("data.npz", features=x, labels=y, test_features=x, test_labels=y)
     for key in {"model", "loss", "metric"} & keys.keys():
         keys[key] = (
@@ -149,7 +150,8 @@ def test_time_series_keep_their_shape() -> None:
 def test_checkpointing_changes_no_gradient_even_with_dropout(model: str, keys: Any) -> None:
     tables = {"devices": {"count": 2}}
     plain, checkpointed = (prepared(CLASSES, tables, model=x, **keys) for x in ("Blocks", model))
-    x, subsets = plain.initial_model(), np.array([0, 1] * 4)
+    x = plain.initial_model()
+    subsets = np.array([0, 1] * 4)
 
     expected = plain.objective.gradients(x, subsets)
 

@@ -53,7 +53,8 @@ def test_patched_vectors_are_copies_whichever_are_kept_or_overwritten() -> None:
     for step in range(3000):
         source, other = rng.integers(3, size=2)
         indices = rng.choice(64, rng.integers(7), replace=False)
-        values, expected = rng.random(len(indices)), pairs[source][1].copy()
+        values = rng.random(len(indices))
+        expected = pairs[source][1].copy()
         expected[indices] = values
 
         pairs[source if step % 4 else other] = patched(pairs[source][0], indices, values), expected

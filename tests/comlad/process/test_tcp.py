@@ -68,7 +68,8 @@ class TestConnectionIndex:
 
     @pytest.mark.parametrize("was_counted", [False, True])
     def test_notices_a_reused_descriptor(self, host: Host, was_counted: bool) -> None:
-        old, other = host.connect(), host.connect()
+        old = host.connect()
+        other = host.connect()
         host.count(other)  # indexes the older connection on its way
         if was_counted:
             host.count(old)
@@ -100,7 +101,8 @@ class TestConnectionIndex:
         listdir.assert_not_called()
 
     def test_finds_the_open_connection_to_a_port(self, host: Host) -> None:
-        old, new = host.connect(), host.connect()
+        old = host.connect()
+        new = host.connect()
         old.client.shutdown(socket.SHUT_RDWR)
 
         counter = host.index.find_by_port(new.accepted.getsockname()[1])

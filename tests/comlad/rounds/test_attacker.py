@@ -129,7 +129,8 @@ class TestView:
         assert view.coded_gradient(view.task).tobytes() == view.honest.tobytes()
 
     def test_compresses_as_the_device_does(self) -> None:
-        attack, prepared = Recorder(np.ones(6)), small("devices.byzantine=[3]")
+        attack = Recorder(np.ones(6))
+        prepared = small("devices.byzantine=[3]")
         group = custom_group(prepared, attack)
         sent, _ = device_messages(group, assignment(), {})
         (view,) = attack.views
@@ -370,7 +371,8 @@ def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> Non
             calls.append(len(subsets))
             return prepared.objective.gradients(model, subsets)
 
-    plan, group = first_plan(prepared), custom_group(prepared, IPM, objective=Counting())
+    plan = first_plan(prepared)
+    group = custom_group(prepared, IPM, objective=Counting())
     device_messages(group.of_slots((2, 3)), plan.assignment_for((2, 3)), {})
     assert len(calls) == 2  # for its own devices, and for the honest ones
     calls.clear()
@@ -440,7 +442,8 @@ class TestReplaces:
         assert dense(sent[4], 30).tolist() == [0] * 25 + [25, 26, 27, 28, 29]
         messages = np.array([dense(payload, 30) for payload in honest if payload is not None])
         errors = np.array([honest_states[device].estimator["error"] for device in range(5)])
-        seen, error = attack.views[0].honest_vectors.vectors, states[4].estimator["error"]
+        seen = attack.views[0].honest_vectors.vectors
+        error = states[4].estimator["error"]
         if replaces == "update":
             assert seen.tolist() == (messages + errors)[:4].tolist()
             assert error.tolist() == [*range(25), 0, 0, 0, 0, 0]

@@ -76,7 +76,8 @@ def plain(*assignments: str) -> Prepared:
 
 def buffered(*assignments: str, forged: Sequence[float] | None = None) -> Prepared:
     prepared = plain(*assignments)
-    objective, experiment = copy(prepared.objective), prepared.experiment
+    objective = copy(prepared.objective)
+    experiment = prepared.experiment
     objective.__class__ = RunningMean
     if forged is not None:
         experiment = replace(experiment, attack=ForgedBuffers(forged))

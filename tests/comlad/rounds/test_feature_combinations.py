@@ -27,9 +27,11 @@ def weighted(sizes: list[int], **changes: Any) -> Prepared:
 
 @pytest.mark.parametrize("last", [100, 101])
 def test_krum_withstands_a_missing_device_even_if_the_weights_are_equal(last: int) -> None:
-    devices, krum = {"count": 7, "tolerate": 2}, {"kind": "krum"}
+    devices = {"count": 7, "tolerate": 2}
+    krum = {"kind": "krum"}
     prepared = weighted([100] * 5 + [last, 100], devices=devices, aggregator=krum)
-    roster, plan = prepared.roster(), first_plan(prepared)
+    roster = prepared.roster()
+    plan = first_plan(prepared)
     replies = Replies(prepared.method, plan, cohort := roster.open(0))
     payloads, _ = device_messages(prepared.device_group(), plan.assignment_for(range(7)), {})
     for device, payload in enumerate(payloads[:6]):
@@ -63,7 +65,8 @@ def test_an_attacker_alone_simulates_error_feedback_into_the_model() -> None:
     )
 
     def attacks(slots: list[int]) -> list[bytes]:
-        group, sent = prepared.device_group().of_slots(slots), []
+        group = prepared.device_group().of_slots(slots)
+        sent = []
         states: DeviceStates = {}
         for round in range(3):
             plan = plan_round(prepared.method, ServerState(round, prepared.initial_model()))

@@ -51,7 +51,8 @@ def test_is_different_in_every_round_and_for_every_seed() -> None:
 
 
 def test_has_a_common_mask_key_only_for_a_common_mask() -> None:
-    own, common = first_plan(small()), first_plan(small("compressor.index=common"))
+    own = first_plan(small())
+    common = first_plan(small("compressor.index=common"))
 
     assert own.common_mask_key == b""
     assert len(common.common_mask_key) == 16

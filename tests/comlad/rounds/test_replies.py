@@ -33,7 +33,8 @@ def first_replies(prepared: Prepared) -> Replies:
 
 def replies_read_by(read: Callable[..., Payload]) -> Replies:
     """The replies to a method whose custom compressor has this `read`."""
-    prepared, compressor = small(), cast("Any", SimpleNamespace(read=read))
+    prepared = small()
+    compressor = cast("Any", SimpleNamespace(read=read))
     return Replies(
         replace(prepared.method, compressor=compressor), first_plan(prepared), Cohort(0, 5)
     )
@@ -164,7 +165,8 @@ class TestBatches:
 
         errors = replies.accept_all(batch)
 
-        invalid, duplicate = Status.INVALID_ARGUMENT, Status.ALREADY_EXISTS
+        invalid = Status.INVALID_ARGUMENT
+        duplicate = Status.ALREADY_EXISTS
         assert statuses(errors) == [
             (1, invalid),
             (2, duplicate),
@@ -202,7 +204,8 @@ class TestBatches:
         assert first_values(replies) == {0: 7, 1: 1, 2: 7}
 
     def test_survive_a_bug_in_a_custom_compressor(self) -> None:
-        compressor, bug = small().method.compressor, ZeroDivisionError()
+        compressor = small().method.compressor
+        bug = ZeroDivisionError()
 
         def read(values: bytes, *others: Any) -> Payload:
             if not any(values):
@@ -221,7 +224,8 @@ class TestBatches:
                     raise MessageError("the reply is not signed")
                 return indices[:-1]
 
-        prepared, signed = small(), (GOOD.value_bytes, GOOD.index_bytes + b"!")
+        prepared = small()
+        signed = (GOOD.value_bytes, GOOD.index_bytes + b"!")
         replies = Replies(prepared.method, first_plan(prepared), Cohort(0, 5), [Signed()])
 
         errors = replies.accept_all([part(0), (0, *signed), (1, *signed)])

@@ -160,7 +160,8 @@ class TestParticipants:
         assert roster_of("devices.per_round=4").open(0, {4, 0, 1, 3}).participants == (0, 1, 3, 4)
 
     def test_must_be_enough_to_start_a_round(self) -> None:
-        everyone, drawn = roster_of(), roster_of("devices.per_round=4")
+        everyone = roster_of()
+        drawn = roster_of("devices.per_round=4")
 
         assert [everyone.can_start(range(n)) for n in (0, 1)] == [False, True]
         assert [drawn.can_start(range(n)) for n in (2, 3)] == [False, True]
@@ -269,7 +270,8 @@ class TestWeights:
         return f, None if weights is None else weights.tolist()
 
     def test_are_the_first_claimed_sample_counts(self) -> None:
-        roster, expected = self.roster(), (30, [*self.SAMPLES])
+        roster = self.roster()
+        expected = (30, [*self.SAMPLES])
         assert roster.weighting() is None
 
         assert self.f_and_weights(roster, self.claimed(roster, 5)) == expected

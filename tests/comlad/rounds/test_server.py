@@ -40,7 +40,8 @@ def all_payloads(prepared: Prepared) -> dict[int, Payload]:
 
 
 def close(prepared: Prepared, payloads: dict[int, Payload], rejected: int = 0) -> ServerState:
-    plan, before = first_plan(prepared), initial_state(prepared)
+    plan = first_plan(prepared)
+    before = initial_state(prepared)
     state, _ = close_with(prepared, plan, before, payloads, rejected)
     return state
 
@@ -81,7 +82,8 @@ def test_does_not_depend_on_the_order_of_replies(seed: int) -> None:
 
 def test_does_not_modify_its_arguments() -> None:
     prepared = uncompressed(aggregator=ROBUST)
-    state, payloads = initial_state(prepared), all_payloads(prepared)
+    state = initial_state(prepared)
+    payloads = all_payloads(prepared)
     before = {device: payload.values.tobytes() for device, payload in payloads.items()}
     state.model.flags.writeable = False
 
@@ -115,7 +117,8 @@ class TestDevicesWithoutAnAcceptedReply:
     @pytest.mark.parametrize(("rejected", "f"), [(0, 3), (1, 2), (3, 0), (5, 0)])
     def test_lower_f_if_they_were_rejected(self, rejected: int, f: int) -> None:
         prepared = uncompressed("devices.count=9", "devices.byzantine=3")
-        payloads, rule = all_payloads(prepared), RecordingMean()
+        payloads = all_payloads(prepared)
+        rule = RecordingMean()
         accepted = dict(list(payloads.items())[rejected:])
 
         close(with_aggregator(prepared, rule), accepted, rejected)
@@ -271,7 +274,8 @@ def test_one_honest_straggler_does_not_reverse_the_step() -> None:
         aggregator={"kind": "trimmed-mean"},
         step={"learning_rate": 1.0},
     )
-    plan, state = first_plan(prepared), initial_state(prepared)
+    plan = first_plan(prepared)
+    state = initial_state(prepared)
     payloads = {i: dense_payload(np.full(6, -1e6 if i > 7 else 1.0)) for i in range(1, 10)}
 
     state, _ = close_with(prepared, plan, state, payloads)

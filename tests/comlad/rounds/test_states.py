@@ -21,7 +21,8 @@ from comlad.rounds import (
 
 DEVICES = (3, 1)
 NO_REPLY = LastAccepted()
-STATELESS, STATEFUL = StateLayout(Plain(), None), StateLayout(Ef21(), None)
+STATELESS = StateLayout(Plain(), None)
+STATEFUL = StateLayout(Ef21(), None)
 FIRST = first_plan(small()).assignment_for(DEVICES)
 
 
@@ -98,12 +99,15 @@ class TestStateHistory:
         assert before(history_of(5), 9, last, accepted(6, vector(6))) == ([4, None], (1,))
 
     def test_reports_a_state_that_differs_from_the_servers_in_the_last_bit(self) -> None:
-        own, another = accepted(4, vector(4)), accepted(4, vector(np.nextafter(4, 5)))
+        own = accepted(4, vector(4))
+        another = accepted(4, vector(np.nextafter(4, 5)))
 
         assert before(history_of(5), 5, own, another) == ([4, None], (1,))
 
     def test_uses_a_recovered_state_until_a_later_reply_is_accepted(self) -> None:
-        history, last, another = history_of(5), accepted(4, vector(4)), accepted(4, vector(40))
+        history = history_of(5)
+        last = accepted(4, vector(4))
+        another = accepted(4, vector(40))
         history.recover(1, another, vector(40))
 
         assert before(history, 5, another, another) == ([None, 40], (0,))
@@ -114,7 +118,8 @@ class TestStateHistory:
 
     def test_keeps_a_recovered_state_that_is_empty(self) -> None:
         """The server has no copy of a worker momentum."""
-        history, last = StateHistory(), LastAccepted(5)
+        history = StateHistory()
+        last = LastAccepted(5)
         momentum = StateLayout(WorkerMomentum(), None)
         history.recover(3, last, {})
 
@@ -129,7 +134,8 @@ class TestStateHistory:
         self, checkpoint: int, lost: tuple[int, ...]
     ) -> None:
         """Otherwise the records of the repeated rounds would lack the recovery."""
-        history, last = StateHistory(), accepted(4, vector(4))
+        history = StateHistory()
+        last = accepted(4, vector(4))
         history.recover(DEVICES[0], last, vector(4))
         for round in (7, 8):
             reply(history, round, (last, NO_REPLY))
@@ -156,7 +162,8 @@ class TestStateHistory:
         assert before(history, 40, *2 * [accepted(39, vector(39))])[1] == (0, 1)
 
     def test_goes_back_to_a_round_that_the_devices_missed(self) -> None:
-        history, last = history_of(5, 7), accepted(4, vector(4))
+        history = history_of(5, 7)
+        last = accepted(4, vector(4))
         for round in range(9, 20):
             reply(history, round, (last, last), 7)
 
@@ -167,7 +174,8 @@ class TestStateHistory:
         assert before(history_of(100), 40, *2 * [accepted(39, vector(39))])[1] == (0, 1)
 
     def test_keeps_the_last_accepted_state_however_many_replies_are_rejected(self) -> None:
-        history, last = history_of(5), accepted(4, vector(4))
+        history = history_of(5)
+        last = accepted(4, vector(4))
 
         for round in range(5, 100):
             reply(history, round, (last, accepted(round - 1, vector(round - 1))))

@@ -108,7 +108,8 @@ def test_an_overstated_sample_count_wins_unless_it_is_capped(bound: dict[str, An
 
 
 def test_the_first_claim_counts_even_after_a_resume() -> None:
-    prepared, snapshot = weighted(), None
+    prepared = weighted()
+    snapshot = None
 
     for samples, values in ((SAMPLES, [1] * 5), ((*SAMPLES[:4], 10**6), [1, 1, 1, 1, 1e9])):
         session = Session(prepared, snapshot)
@@ -125,7 +126,8 @@ def test_the_first_claim_counts_even_after_a_resume() -> None:
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
     prepared = weighted(rule, compressor={"kind": "random-sparsification", "keep": 4})
-    as_matrix, rng = with_dense_aggregator(prepared), fresh_rng()
+    as_matrix = with_dense_aggregator(prepared)
+    rng = fresh_rng()
 
     for _ in range(20):
         kept = [np.sort(rng.permutation(6)[:4]) for _ in range(5)]
@@ -145,7 +147,8 @@ def test_the_mean_of_a_central_split_is_the_gradient_of_all_samples(estimator: A
     sites = weighted("mean", problem=problem | {"sizes": SAMPLES}, estimator=estimator)
     pooled = weighted("mean", {"count": 1}, problem=problem | {"sizes": [sum(SAMPLES)]})
 
-    (*_, (together, _)), (*_, (alone, _)) = simulate(sites), simulate(pooled)
+    (*_, (together, _)) = simulate(sites)
+    (*_, (alone, _)) = simulate(pooled)
 
     assert together.model == pytest.approx(alone.model, abs=1e-12)
 

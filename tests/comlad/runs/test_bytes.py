@@ -2,7 +2,8 @@ import json
 
 from comlad.runs import ByteCount, Direction, Layer, MessagePart
 
-UP, DOWN = Direction.UP, Direction.DOWN
+UP = Direction.UP
+DOWN = Direction.DOWN
 MESSAGE = Layer.MESSAGE
 
 

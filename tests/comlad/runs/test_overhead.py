@@ -3,7 +3,8 @@ import pytest
 from comlad.runs import ByteCount, Direction, Layer, Traffic
 from comlad.runs._bytes import overhead
 
-UP, DOWN = Direction.UP, Direction.DOWN
+UP = Direction.UP
+DOWN = Direction.DOWN
 
 
 class TestLink:

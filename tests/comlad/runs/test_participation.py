@@ -65,7 +65,8 @@ def test_is_read_from_the_record_of_a_round() -> None:
     opened = session.open_round()
     opened.replies.reject(3, MessageError("malformed"))
     opened.cohort.recovered.add(2)
-    opened.cohort.samples, opened.cohort.held_out = {0: 40, 2: 50}, {2: 10}
+    opened.cohort.samples = {0: 40, 2: 50}
+    opened.cohort.held_out = {2: 10}
     record = session.record(session.close_round(opened))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)

@@ -15,7 +15,8 @@ def status_of(reader: RunReader) -> RunStatus:
 
 
 def test_reads_new_lines_once_they_are_complete(tmp_path: Path) -> None:
-    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+    run = RunFiles(tmp_path)
+    reader = RunReader(tmp_path)
     run.add({})
     line = json.dumps(run.lines[0] | {"round": 1}) + "\n"
 
@@ -25,7 +26,8 @@ def test_reads_new_lines_once_they_are_complete(tmp_path: Path) -> None:
 
 
 def test_counts_the_same_with_and_without_a_summary(tmp_path: Path) -> None:
-    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+    run = RunFiles(tmp_path)
+    reader = RunReader(tmp_path)
     run.add({"rejected": {"1": 'quotes ", "devices": {}}'}, "replies": {"distance": [1, 2, 3]}}, {})
     devices = status_of(RunReader(tmp_path)).devices
 
@@ -37,7 +39,8 @@ def test_counts_the_same_with_and_without_a_summary(tmp_path: Path) -> None:
 
 
 def test_knows_how_a_run_ended(tmp_path: Path) -> None:
-    run, reader = RunFiles(tmp_path), RunReader(tmp_path)
+    run = RunFiles(tmp_path)
+    reader = RunReader(tmp_path)
 
     def state() -> tuple[str, str]:
         return (status := status_of(reader)).state, status.reason

@@ -19,7 +19,8 @@ from comlad.session import ClosedRound, Session
 
 def record(model: float = 0.5) -> RoundRecord:
     """The record of a round that leads to a model with this value in each coordinate."""
-    session, state = Session(small()), ServerState(1, np.full(6, model))
+    session = Session(small())
+    state = ServerState(1, np.full(6, model))
     outcome = Outcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
     return session.record(ClosedRound(session.open_round(), state, outcome))
 
@@ -77,7 +78,8 @@ def summary_of(prepared: Prepared, *records: RoundRecord) -> dict[str, Any]:
 
 class TestSummary:
     def test_of_a_run_without_rounds(self) -> None:
-        prepared, model = small(), np.zeros(6)
+        prepared = small()
+        model = np.zeros(6)
 
         summary = summary_of(prepared)
 
@@ -109,7 +111,8 @@ class TestSummary:
         assert "memory" not in summary_of(small())
 
     def test_says_which_devices_were_configured_as_byzantine(self) -> None:
-        fixed, redrawn = small("devices.byzantine=[4, 1]"), small("devices.redraw=true")
+        fixed = small("devices.byzantine=[4, 1]")
+        redrawn = small("devices.redraw=true")
 
         assert summary_of(fixed)["configured_byzantine"] == [1, 4]
         assert not summary_of(redrawn).keys() & {"configured_byzantine", "byzantine"}

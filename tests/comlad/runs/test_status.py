@@ -30,7 +30,8 @@ def test_shows_the_faulty_and_the_busy_of_many_devices() -> None:
 
 
 def test_leaves_out_columns_that_are_empty_or_do_not_fit() -> None:
-    replies, stray = {"distance": [12.3456, None, None]}, [[0, "a long reason"]]
+    replies = {"distance": [12.3456, None, None]}
+    stray = [[0, "a long reason"]]
     status = tracker_after(
         round_event(0, 3, claimed=CLAIMED, replies=replies, stray=stray)
     ).status()

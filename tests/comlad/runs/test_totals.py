@@ -10,7 +10,8 @@ FAULTY = [
     round_event(1, 3, participants=[0, 2], stray=[[0, "late"], [0, "twice"]], loss=None),
     round_event(2, 3, participants=[1, 2], missing=[1], evaluated=False),
 ]
-TCP, NO_TCP = {"payload": 1, "message": 2, "tcp": 3}, {"payload": 1, "message": 2}
+TCP = {"payload": 1, "message": 2, "tcp": 3}
+NO_TCP = {"payload": 1, "message": 2}
 NO_DEVICE = {"payload": 0, "message": 0}
 
 

@@ -98,7 +98,8 @@ def test_steps_along_the_mean_of_each_devices_latest_gradient() -> None:
         'compressor={dtype="float64"}',
     )
     simulation = Simulation(prepared, arrivals=Timetable([1.0, 1.0, 4.0]))
-    models, latest = [simulation.session.state.model], {}
+    models = [simulation.session.state.model]
+    latest = {}
 
     for _ in range(6):
         (record,) = records(simulation, len(models))
@@ -128,7 +129,8 @@ def test_a_momentum_decays_with_rounds_instead_of_replies(estimator: str) -> Non
         ASYNCHRONOUS, f"estimator={{{estimator}}}", 'compressor={dtype="float64"}', "rounds=9"
     )
     simulation = Simulation(prepared, arrivals=Timetable(SECONDS))
-    models, rounds = [simulation.session.state.model], list[int]()
+    models = [simulation.session.state.model]
+    rounds = list[int]()
 
     while len(rounds) < 2:
         arrived = records(simulation, len(models))[0].participation.arrived
@@ -195,7 +197,8 @@ def test_a_rejected_reply_lowers_f_until_the_next_accepted_one() -> None:
     others = replace(first, sent=everyone - {4}, arrived=dict.fromkeys(everyone - {4}, 0))
     recorded = [first, replace(first, rejected={4: "invalid"}), others, first]
     simulation = Simulation(experiment(ASYNCHRONOUS), participation=recorded)
-    session, tallies = simulation.session, []
+    session = simulation.session
+    tallies = []
 
     for _ in recorded:
         cohort = simulation.run_round().opened.cohort

@@ -9,13 +9,15 @@ RECORDED = json.loads(RECORDING.read_text())
 
 
 def check(features: tuple[str, ...]) -> None:
-    recorded, result = RECORDED[name := " + ".join(features)], run(features)
+    recorded = RECORDED[name := " + ".join(features)]
+    result = run(features)
 
     assert (result is None) == (recorded is None), name
     if result is None:
         return
     if "rejected-replies" in features:  # the downlink's messages contain the reasons as text
-        recorded, result = recorded[:-1], result[:-1]
+        recorded = recorded[:-1]
+        result = result[:-1]
     if arithmetic() == RECORDED["arithmetic"]:
         assert [result[0], *result[2:]] == [recorded[0], *recorded[2:]], name
     elif len(features) == 1:  # quantizers amplify the rounding of a different processor

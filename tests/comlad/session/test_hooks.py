@@ -23,7 +23,8 @@ class Watchdog(RoundHook):
 
     def __init__(self, roster: Roster, saved: HookState | None) -> None:
         self.calls: list[str] = []
-        self.roster, self.round = roster, 0
+        self.roster = roster
+        self.round = 0
         self.sums = saved.arrays["sums"] if saved else np.zeros(5)
         for device in saved.values["banned"] if saved else ():
             self.ban(device)
@@ -81,7 +82,8 @@ def start(snapshot: Snapshot | None = None) -> tuple[Simulation, Watchdog]:
 
 def run(*, resumes: bool) -> tuple[list[RoundRecord], list[float], bytes]:
     """The records, the hook's sums and the model of a run that may resume after every round."""
-    (simulation, hook), records = start(), []
+    (simulation, hook) = start()
+    records = []
     while not simulation.session.is_over:
         records.append(simulation.record(simulation.run_round()))
         if resumes:

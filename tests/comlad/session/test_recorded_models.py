@@ -27,7 +27,8 @@ def arithmetic() -> str:
 @pytest.mark.parametrize("name", RECORDED)
 def test_gives_the_recorded_model(name: str) -> None:
     tables: dict[str, Any] = dict(RECORDED[name])
-    sha256, norm = tables.pop("model_sha256"), tables.pop("model_norm")
+    sha256 = tables.pop("model_sha256")
+    norm = tables.pop("model_norm")
 
     *_, (state, _) = simulate(prepare(read_experiment(tables)))
 

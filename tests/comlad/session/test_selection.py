@@ -26,13 +26,15 @@ ATTACKS: dict[str, Attack] = {
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
 def test_an_attacker_can_neither_force_nor_block_the_stop(attack: Attack) -> None:
-    selection, t = Selection(Evaluation(maximize="site_dice", patience=3)), 0
+    selection = Selection(Evaluation(maximize="site_dice", patience=3))
+    t = 0
 
     while not selection.should_stop and t < 20:
         # The sites differ by much more than they improve; all of them peak after 6 rounds.
         reports = {i: {"dice": 0.2 * i - abs(t - 6) / 1000} for i in range(4)}
         sites = SiteEvaluation({**reports, 4: attack(t)}, frozenset(range(5)), 1)
-        selection, t = selection.after_sites(ServerState(t, MODEL), sites), t + 1
+        selection = selection.after_sites(ServerState(t, MODEL), sites)
+        t = t + 1
 
     assert selection.best is not None
     assert (selection.best.rounds, t - 1) == (6, 9)

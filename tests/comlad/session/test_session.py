@@ -29,8 +29,10 @@ def run(
     """
     experiment = prepared.experiment
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
-    processes, rng = [*honest, *byzantine], fresh_rng(arrival)
-    session, group = Session(prepared), prepared.device_group()
+    processes = [*honest, *byzantine]
+    rng = fresh_rng(arrival)
+    session = Session(prepared)
+    group = prepared.device_group()
     states: DeviceStates = {}
     records = []
     while not session.is_over:

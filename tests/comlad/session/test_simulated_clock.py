@@ -62,7 +62,8 @@ def test_adds_the_download_the_computation_the_upload_and_a_round_trip() -> None
 
 def test_an_empty_table_takes_no_time_and_leaves_the_model_unchanged() -> None:
     tables = {key: value for key, value in BASE.items() if key != "network"}
-    plain, timed = records(Simulation(prepare(read_experiment(tables)))), run()
+    plain = records(Simulation(prepare(read_experiment(tables))))
+    timed = run()
 
     assert (times(plain), times(timed)) == ([None] * 4, [0.0] * 4)
     assert [(x.metrics, x.bytes) for x in plain] == [(x.metrics, x.bytes) for x in timed]
@@ -95,9 +96,11 @@ def test_pauses_transfers_during_an_outage(table: str) -> None:
 
 
 def test_an_outage_interrupts_the_servers_shared_link() -> None:
-    rate, outage = 'network.server.egress="80kbit"', "network.server.outages=[{from_s=1, for_s=7}]"
+    rate = 'network.server.egress="80kbit"'
+    outage = "network.server.outages=[{from_s=1, for_s=7}]"
 
-    (before,), (after,) = times(run(rate, "rounds=1")), times(run(rate, outage, "rounds=1"))
+    (before,) = times(run(rate, "rounds=1"))
+    (after,) = times(run(rate, outage, "rounds=1"))
 
     assert before is not None
     assert after == pytest.approx(before + 7)
@@ -216,7 +219,9 @@ def test_replay_and_snapshots_reproduce_a_run(policy: list[str], attackers: str)
         "network.groups.a={devices=[0, 1], absences=[{from_s=2, for_s=0.7, every_s=4}]}",
         f'network.attackers="{attackers}"',
     )
-    simulation, found, snapshots = Simulation(prepared), [], []
+    simulation = Simulation(prepared)
+    found = []
+    snapshots = []
     for rounds in (3, 7, 12):
         found += records(simulation, rounds)
         snapshots.append(simulation.snapshot())

@@ -120,7 +120,8 @@ def test_has_all_parts_of_the_state() -> None:
 
     snapshot = through_a_file(Snapshot.of(state, {3: 40}, {}, {}, devices))
 
-    found, found_devices = snapshot.server_state(small().method), snapshot.device_states()
+    found = snapshot.server_state(small().method)
+    found_devices = snapshot.device_states()
     assert (found.round, snapshot.samples()) == (9, {3: 40})
     assert found.last_accepted == state.last_accepted
     np.testing.assert_equal(

@@ -27,7 +27,9 @@ from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire import decode_estimator_state, encode_estimator_state
 
-ROUNDS, DEVICES, DEVICE = 24, 5, 3
+ROUNDS = 24
+DEVICES = 5
+DEVICE = 3
 
 # Estimator, compressor, and the name of the state vector that server and devices both keep.
 ESTIMATORS = [
@@ -76,7 +78,8 @@ class Process:
     def states_before(
         self, plan: RoundPlan, server_states: Mapping[int, StateVectors]
     ) -> DeviceStates:
-        assignment, layout = plan.assignment_for([self.device]), self.prepared.method.state
+        assignment = plan.assignment_for([self.device])
+        layout = self.prepared.method.state
         states, lost = self.history.states_before(assignment, [self.device], layout)
         if not lost:
             return states
@@ -104,7 +107,8 @@ class Cluster:
     """A server and device processes, without a network."""
 
     def __init__(self, prepared: Prepared, state: ServerState | None = None) -> None:
-        self.prepared, self.rng = prepared, fresh_rng(0)
+        self.prepared = prepared
+        self.rng = fresh_rng(0)
         self.state = initial_state(prepared) if state is None else state
         self.processes = [Process(prepared, device) for device in range(DEVICES)]
         self.rounds_jsonl: list[str] = []
@@ -117,7 +121,8 @@ class Cluster:
             restart: The probability that its process restarts before the round.
             reject: The probability that its reply is rejected.
         """
-        experiment, round = self.prepared.experiment, self.state.round
+        experiment = self.prepared.experiment
+        round = self.state.round
         participants = draw_participants(experiment.devices, experiment.seed, round)
         plan = plan_round(self.prepared.method, self.state, participants=participants)
         participants = participants or tuple(range(DEVICES))
@@ -127,7 +132,8 @@ class Cluster:
         for device in participants:
             if self.rng.random() < restart:
                 self.restart(device)
-            process, draw = self.processes[device], self.rng.random()
+            process = self.processes[device]
+            draw = self.rng.random()
             if draw < lose / 2:
                 continue  # the broadcast was lost
             fetches = process.fetches
@@ -151,10 +157,8 @@ class Cluster:
 
     def agrees(self, name: str) -> bool:
         """Return True if the state vector is equal at the server and at every device."""
-        plan, server_states = (
-            plan_round(self.prepared.method, self.state),
-            self.state.estimator_states,
-        )
+        plan = plan_round(self.prepared.method, self.state)
+        server_states = self.state.estimator_states
         return all(
             self.processes[device]
             .states_before(plan, server_states)[device]
@@ -230,7 +234,8 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
 
 def test_devices_return_to_the_checkpoint_from_which_a_server_restarts() -> None:
     prepared = prepared_with({"kind": "byz-vr-dm21"}, "top-k")
-    cluster, undisturbed = Cluster(prepared), Cluster(prepared)
+    cluster = Cluster(prepared)
+    undisturbed = Cluster(prepared)
     for _ in range(10):
         cluster.round()
     checkpoint = cluster.state
@@ -254,7 +259,8 @@ def test_a_process_detects_that_another_one_replied_for_its_device(kind: str) ->
     cluster = Cluster(prepared_with({"kind": kind}, compressor))
     for _ in range(10):
         cluster.round()
-    first, second = cluster.processes[DEVICE], Process(cluster.prepared, DEVICE)
+    first = cluster.processes[DEVICE]
+    second = Process(cluster.prepared, DEVICE)
     first.reply(plan_round(cluster.prepared.method, cluster.state), cluster.state.estimator_states)
     cluster.processes[DEVICE] = second
     cluster.round()

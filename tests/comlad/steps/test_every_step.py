@@ -45,7 +45,8 @@ class TestEveryStep:
         assert moved.tobytes() == model.tobytes()
 
     def test_returns_new_arrays_and_changes_none(self, table: dict[str, Any]) -> None:
-        step, model = step_of(table), np.ones(3)
+        step = step_of(table)
+        model = np.ones(3)
         state: StepState = {}
         for round in range(3):
             given = [model, np.ones(3), *state.values()]
@@ -59,8 +60,10 @@ class TestEveryStep:
 
     def test_treats_every_coordinate_alike(self, table: dict[str, Any]) -> None:
         """Also if there are so many that they are updated in blocks."""
-        step, repeats = step_of(table), 30_000
-        few, many = np.ones(2), np.ones(2 * repeats)
+        step = step_of(table)
+        repeats = 30_000
+        few = np.ones(2)
+        many = np.ones(2 * repeats)
         few_state: StepState = {}
         many_state: StepState = {}
         for round in range(3):

@@ -41,7 +41,8 @@ def test_makes_the_steps_of_a_loop_in_pytorch(name: str, keys: dict[str, float])
 
 
 def test_adamw_has_the_same_bits_with_any_number_of_threads() -> None:
-    gradients, before = fresh_rng().normal(0, 1, (3, 200_003)).astype("f4"), torch.get_num_threads()
+    gradients = fresh_rng().normal(0, 1, (3, 200_003)).astype("f4")
+    before = torch.get_num_threads()
     models = set()
     for threads in (1, 3, 7, before):
         torch.set_num_threads(threads)

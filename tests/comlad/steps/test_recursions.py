@@ -12,7 +12,9 @@ from samples import fresh_rng
 
 from comlad.steps import Adam, Sgd, Step, StepState
 
-ROUNDS, DIMENSION, RATE = 50, 5, 0.1
+ROUNDS = 50
+DIMENSION = 5
+RATE = 0.1
 
 
 def gradient(x: Any, t: int) -> Any:
@@ -69,7 +71,8 @@ def gradients_of(path: list[NDArray[np.float64]]) -> list[NDArray[np.float64]]:
 def test_sgd_agrees_with_its_formula(keys: dict[str, Any]) -> None:
     path = list(models(Sgd(RATE, **keys)))
 
-    momentum, decay = keys.get("momentum", 0.0), keys.get("weight_decay", 0.0)
+    momentum = keys.get("momentum", 0.0)
+    decay = keys.get("weight_decay", 0.0)
     for q, start in enumerate(np.linspace(-2, 3, DIMENSION)):
         along = [float(g[q]) for g in gradients_of(path)]
         expected = sgd(float(start), along, momentum, "nesterov" in keys, decay)
@@ -80,7 +83,8 @@ def test_sgd_agrees_with_its_formula(keys: dict[str, Any]) -> None:
 def test_adam_agrees_with_its_formula(keys: dict[str, Any]) -> None:
     path = list(models(Adam(RATE, **keys)))
 
-    betas, decay = (keys.get("beta1", 0.9), keys.get("beta2", 0.999)), keys.get("weight_decay", 0.0)
+    betas = (keys.get("beta1", 0.9), keys.get("beta2", 0.999))
+    decay = keys.get("weight_decay", 0.0)
     for q, start in enumerate(np.linspace(-2, 3, DIMENSION)):
         along = [float(g[q]) for g in gradients_of(path)]
         assert path[-1][q] == pytest.approx(adamw(float(start), along, *betas, decay), rel=1e-12)

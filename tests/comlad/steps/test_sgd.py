@@ -15,7 +15,8 @@ def test_agrees_with_the_paper() -> None:
 
 
 def test_adds_up_a_momentum() -> None:
-    step, model = Sgd(1.0, momentum=0.5), np.zeros(1)
+    step = Sgd(1.0, momentum=0.5)
+    model = np.zeros(1)
     state: StepState = {}
     positions = []
     for round in range(3):

@@ -36,7 +36,8 @@ def described(pool: DescriptorPool, name: str) -> FileDescriptorProto:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_were_generated_from_the_files_as_they_are(name: str, compiled: DescriptorPool) -> None:
-    fresh, installed = described(compiled, name), described(Default(), name)
+    fresh = described(compiled, name)
+    installed = described(Default(), name)
 
     assert installed == fresh, f"{name} has changed since: run `make proto` or pip install -e ."
 

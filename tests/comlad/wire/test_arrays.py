@@ -77,7 +77,8 @@ def test_encodes_strided_and_big_endian_arrays() -> None:
 
 
 def test_encodes_a_dataset_independently_of_the_order_of_arrays() -> None:
-    one, two = np.ones(2), np.zeros(3)
+    one = np.ones(2)
+    two = np.zeros(3)
 
     assert serialized({"a": one, "b": two}) == serialized({"b": two, "a": one})
 

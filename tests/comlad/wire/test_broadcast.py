@@ -164,7 +164,8 @@ class TestLastAccepted:
 class TestCountedBytes:
     @pytest.mark.parametrize("devices", [(3,), (0,), (3, 1), (0, 129, 256, 299)])
     def test_equal_the_size_of_the_message(self, devices: tuple[int, ...]) -> None:
-        broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
+        broadcast = Broadcast(plan_of(300, 10), Downlink())
+        counted = ByteCount(300)
 
         broadcast.count_simulated([devices], {}, counted)
 
@@ -173,7 +174,8 @@ class TestCountedBytes:
         assert counted.totals()["down"]["payload"] == 10 * 8 + 300 * 2
 
     def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
-        broadcast, counted = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink()), ByteCount(300)
+        broadcast = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink())
+        counted = ByteCount(300)
 
         broadcast.count_simulated([(3, 1)], {}, counted)
 
@@ -181,7 +183,8 @@ class TestCountedBytes:
         assert counted.totals()["down"]["message"] == len(round_to(broadcast, (3, 1)))
 
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
-        broadcast, counted = Broadcast(plan_of(300, 10), Downlink()), ByteCount(300)
+        broadcast = Broadcast(plan_of(300, 10), Downlink())
+        counted = ByteCount(300)
 
         broadcast.count_simulated([(3,)], {}, counted)
 
@@ -192,7 +195,8 @@ class TestCountedBytes:
     def test_of_tasks_belong_to_each_device(self) -> None:
         plan = plan_of(20_000, 10)
         devices = tuple(int(np.flatnonzero(plan.tasks == task)[0]) for task in (0, 127, 128, 16384))
-        broadcast, counted = Broadcast(plan, Downlink()), ByteCount(20_000)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(20_000)
 
         broadcast.count_simulated([devices], {}, counted)
 
@@ -205,7 +209,8 @@ class TestCountedBytes:
         rounds = [0, 1, 127, 128, 16383, 16384, 2**21, 2**28]
         plan = replace(plan_of(8, 10, round=2**28), tasks=np.arange(8))
         plan = replace(plan, last_accepted=tuple(LastAccepted(round, 2**31) for round in rounds))
-        broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
 
         broadcast.count_simulated([tuple(range(8))], {}, counted)
 
@@ -218,7 +223,8 @@ class TestCountedBytes:
 
     def test_of_last_accepted_replies_belong_to_a_single_device(self) -> None:
         plan = replace(plan_of(8, 10), last_accepted=(LastAccepted(2),) * 8)
-        broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
 
         broadcast.count_simulated([(3,)], {}, counted)
 
@@ -228,7 +234,8 @@ class TestCountedBytes:
     def test_of_devices_that_take_no_part_are_none(self) -> None:
         keys = tuple(bytes([device]) * 16 for device in range(8))
         plan = replace(plan_of(8, 10), participants=(1, 4, 6), mask_keys=keys)
-        broadcast, counted = Broadcast(plan, Downlink()), ByteCount(8)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
 
         broadcast.count_simulated([(0, 1, 6, 7)], {}, counted)
 

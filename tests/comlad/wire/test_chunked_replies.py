@@ -259,7 +259,8 @@ def test_rejects_an_invalid_reply_only_once(opened: Opened, kind: str) -> None:
 def test_detects_a_flood_of_dropped_chunks(opened: Opened, change: int, size: int) -> None:
     inbox, plan, _ = opened
     flood = chunk(plan.plan_id ^ change, 2**60, bytes(size))
-    most, sent = 10 * BOUND // max(size, MIN_CHUNK_BYTES), 0
+    most = 10 * BOUND // max(size, MIN_CHUNK_BYTES)
+    sent = 0
 
     while not inbox.is_flooding((2,)) and sent < most:
         feed(inbox, (2,), [flood])

@@ -14,8 +14,10 @@ from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
 
-INVALID, PRECONDITION = Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION
-NOT_FOUND, EXISTS = Status.NOT_FOUND, Status.ALREADY_EXISTS
+INVALID = Status.INVALID_ARGUMENT
+PRECONDITION = Status.FAILED_PRECONDITION
+NOT_FOUND = Status.NOT_FOUND
+EXISTS = Status.ALREADY_EXISTS
 TOO_LARGE = Status.RESOURCE_EXHAUSTED
 
 

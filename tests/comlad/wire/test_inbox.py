@@ -72,7 +72,8 @@ class TestUncompressedVectors:
         problem={"kind": "quadratic", "dimension": 1000},
     )
     MARINA = small(estimator={"kind": "byz-vr-marina", "probability": 0.5})
-    UNCOMPRESSED, COMPRESSED = dense_payload(np.ones(6, np.float32)), GOOD
+    UNCOMPRESSED = dense_payload(np.ones(6, np.float32))
+    COMPRESSED = GOOD
 
     def rejection_of(self, prepared: Prepared, plan: RoundPlan, payload: Payload) -> str | None:
         """The reason why the payload is rejected; None if it is accepted."""
@@ -138,7 +139,8 @@ class TestUncompressedVectors:
         assert str(bound) in rejection.reason
 
     def test_are_accepted_in_full_rounds(self) -> None:
-        plan, uncompressed = first_plan(self.LARGE), dense_payload(np.ones(1000, np.float32))
+        plan = first_plan(self.LARGE)
+        uncompressed = dense_payload(np.ones(1000, np.float32))
         inbox = Inbox(replies_to(self.LARGE, plan), ByteCount(5))
 
         assert plan.full_round

@@ -18,12 +18,14 @@ from comlad.wire import Broadcast, RoundDecoder, parse_response
 from comlad.wire._chunks import Assembly
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 
-N, Q = 300, MAX_MESSAGE_BYTES // 8 + 1
+N = 300
+Q = MAX_MESSAGE_BYTES // 8 + 1
 BOUND = RoundDecoder(sample_welcome(N, Q, 2)).max_bytes
 
 
 def plan_of(number: int = 7, dimension: int = Q, **fields: Any) -> RoundPlan:
-    model, order = fresh_rng().normal(0, 1, dimension), fresh_rng(1).permutation(N)
+    model = fresh_rng().normal(0, 1, dimension)
+    order = fresh_rng(1).permutation(N)
     return RoundPlan(0, number, model, order, order[::-1].copy(), **fields)
 
 
@@ -120,7 +122,8 @@ def test_does_not_copy_the_model() -> None:
 
 def test_shares_chunks_between_streams_whose_own_fields_differ_in_size() -> None:
     plan = plan_of(dimension=2**16)
-    broadcast, streams = Broadcast(plan, Downlink()), [(3,), (4, 1), tuple(range(5, N))]
+    broadcast = Broadcast(plan, Downlink())
+    streams = [(3,), (4, 1), tuple(range(5, N))]
 
     first, *others = [[each for each, _ in messages_to(broadcast, stream)] for stream in streams]
 
@@ -131,7 +134,8 @@ def test_shares_chunks_between_streams_whose_own_fields_differ_in_size() -> None
 
 @pytest.mark.parametrize("offset", [2**14, 2**16 - 1, 2**17, 2**19 + 7])
 def test_continues_a_round_from_an_offset(offset: int) -> None:
-    broadcast, count = Broadcast(plan_of(dimension=2**16), Downlink()), ByteCount(N)
+    broadcast = Broadcast(plan_of(dimension=2**16), Downlink())
+    count = ByteCount(N)
     whole = bytes(downloaded([each for each, _ in messages_to(broadcast, (3,))]) or b"")
     start = pb.TrainResponse(chunk=pb.Chunk(plan_id=7, data=whole[:offset])).SerializeToString()
 
@@ -148,7 +152,8 @@ class TestCountedBytes:
     def test_equal_the_size_of_all_messages(
         self, devices: tuple[int, ...], change: dict[str, Any]
     ) -> None:
-        plan, all_bytes = plan_of(**change), ByteCount(N)
+        plan = plan_of(**change)
+        all_bytes = ByteCount(N)
 
         Broadcast(plan, Downlink()).count_simulated([devices], {}, all_bytes)
 
@@ -159,12 +164,11 @@ class TestCountedBytes:
     def test_are_counted_when_each_message_is_sent(
         self, devices: tuple[int, ...], change: dict[str, Any]
     ) -> None:
-        broadcast, all_bytes, both = (
-            Broadcast(plan_of(**change), Downlink()),
-            ByteCount(N),
-            ByteCount(N),
-        )
-        now, then = ByteCount(N), ByteCount(N)
+        broadcast = Broadcast(plan_of(**change), Downlink())
+        all_bytes = ByteCount(N)
+        both = ByteCount(N)
+        now = ByteCount(N)
+        then = ByteCount(N)
         broadcast.count_simulated([devices], {}, all_bytes)
         byte_counts = iter([now, now])
 

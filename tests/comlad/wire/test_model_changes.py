@@ -72,7 +72,8 @@ def test_decodes_a_changed_model_exactly(places: list[int], floats: Floats, valu
 
 
 def test_sends_a_zero_that_changed_its_sign() -> None:
-    before, after = np.zeros(1000), np.zeros(1000)
+    before = np.zeros(1000)
+    after = np.zeros(1000)
     after[3] = -0.0
     broadcast = Broadcast(plan_with(after, 2), DELTA, plan_with(before, 1))
 

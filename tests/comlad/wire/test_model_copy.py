@@ -44,15 +44,14 @@ def states(prepared: Prepared) -> list[ServerState]:
 
 class Device:
     def __init__(self, prepared: Prepared) -> None:
-        self._prepared, welcome = prepared, welcome_to(prepared, (0,))
+        self._prepared = prepared
+        welcome = welcome_to(prepared, (0,))
         self.copy = ModelCopy(welcome, prepared.objective)
         self.decoder = RoundDecoder(welcome, copy=self.copy)
 
     def message(self, state: ServerState) -> bytes:
-        plan, downlink = (
-            plan_round(self._prepared.method, state),
-            self._prepared.experiment.downlink,
-        )
+        plan = plan_round(self._prepared.method, state)
+        downlink = self._prepared.experiment.downlink
         return round_to(Broadcast(plan, downlink), (0,), self.copy.id)
 
     def receive(self, state: ServerState) -> pb.Round:
@@ -82,7 +81,8 @@ def test_sends_the_updates_of_the_rounds_that_a_device_lacks(
     compressor: Any, setting: str, counts: list[int], has_indices: bool
 ) -> None:
     prepared = run(compressor, setting)
-    device, after = Device(prepared), states(prepared)
+    device = Device(prepared)
+    after = states(prepared)
 
     sent = [device.receive(after[t]).model_updates.updates for t in (1, 1, 3)]
 
@@ -92,7 +92,8 @@ def test_sends_the_updates_of_the_rounds_that_a_device_lacks(
 
 def test_sends_the_model_once_the_updates_are_longer() -> None:
     prepared = run(DENSE, "downlink.bits=16", "rounds=5")
-    device, after = Device(prepared), states(prepared)
+    device = Device(prepared)
+    after = states(prepared)
 
     assert len(Device(prepared).receive(after[3]).model_updates.updates) == 3
     assert device.receive(after[4]).model_float64

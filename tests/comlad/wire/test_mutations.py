@@ -126,7 +126,8 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
 def test_rejects_damaged_messages_of_other_types(
     good: bytes, decode: Callable[[bytes], Any]
 ) -> None:
-    rng, rejected = random.Random(0), 0
+    rng = random.Random(0)
+    rejected = 0
 
     for _ in range(1000):
         data = good

@@ -19,7 +19,8 @@ from comlad.errors import Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import reply_bound
 
-EXISTS, TOO_LARGE = Status.ALREADY_EXISTS, Status.RESOURCE_EXHAUSTED
+EXISTS = Status.ALREADY_EXISTS
+TOO_LARGE = Status.RESOURCE_EXHAUSTED
 
 
 class TestASecondReply:

@@ -30,7 +30,8 @@ def test_leaves_such_a_device_missing() -> None:
 
 
 def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
-    rng, first = fresh_rng(), first_plan(small())
+    rng = fresh_rng()
+    first = first_plan(small())
     for _ in range(200):
         round, plan_id = rng.choice([0, 1, 127, 128, 2**32 - 1], 2).tolist()
         payloads: list[Payload | None] = [None] * 129
@@ -70,7 +71,8 @@ def test_does_not_copy_large_vectors() -> None:
 def test_views_of_a_mutated_reply_have_what_protobuf_reads() -> None:
     parts = [pb.DevicePart(slot=i, values=bytes(130 * i + 3), indices=b"ab") for i in range(2)]
     message = pb.TrainRequest(reply=pb.Reply(round=300, plan_id=9, parts=parts)).SerializeToString()
-    positions, viewed = [*range(32), *range(-6, 0)], 0
+    positions = [*range(32), *range(-6, 0)]
+    viewed = 0
 
     for position, byte in product(positions, range(256)):
         mutated = bytearray(message)

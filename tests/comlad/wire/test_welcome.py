@@ -164,7 +164,8 @@ def test_does_not_contain_the_seed() -> None:
     ],
 )
 def test_leads_to_the_same_messages_as_a_simulation(changes: dict[str, Any]) -> None:
-    prepared, devices = small("devices.byzantine=0", **changes), (4, 1)
+    prepared = small("devices.byzantine=0", **changes)
+    devices = (4, 1)
     welcome = decode_welcome(message(prepared, devices), devices)
     encoded = encode_dataset(prepared.data.train)
     plan = first_plan(prepared)
@@ -181,7 +182,8 @@ def test_leads_to_the_same_messages_as_a_simulation(changes: dict[str, Any]) -> 
 
 
 def test_gives_a_group_with_an_attack() -> None:
-    prepared, honest = small("devices.byzantine=[1]"), small("devices.byzantine=0")
+    prepared = small("devices.byzantine=[1]")
+    honest = small("devices.byzantine=0")
     welcome = decode_welcome(message(prepared, (1,)))
     plan = first_plan(prepared)
 

@@ -35,7 +35,8 @@ def test_separates_parameters_from_statistics_and_counters(tmp_path: Path) -> No
 
 def test_loads_in_place_or_replaces_a_read_only_array(tmp_path: Path) -> None:
     model = arrays()
-    body, model["head.bias"].flags.writeable = model["body"], False
+    body = model["body"]
+    model["head.bias"].flags.writeable = False
 
     ModelTensors(model, []).load(layout_of(model, tmp_path).parameters, np.arange(8.0))
 
@@ -44,7 +45,8 @@ def test_loads_in_place_or_replaces_a_read_only_array(tmp_path: Path) -> None:
 
 
 def test_neither_loads_nor_reads_a_local_tensor_that_the_server_has(tmp_path: Path) -> None:
-    layout, model = layout_of(arrays(), tmp_path), arrays() | {"head.bias": np.full(5, 9.0)}
+    layout = layout_of(arrays(), tmp_path)
+    model = arrays() | {"head.bias": np.full(5, 9.0)}
     tensors = ModelTensors(model, ["head.*"])
 
     tensors.check(layout)
@@ -127,7 +129,8 @@ class TestPyTorch:
 
     def test_round_trips_a_half_precision_model(self, model: Any, tmp_path: Path) -> None:
         layout = layout_of(model.bfloat16(), tmp_path)
-        tensors, weight = ModelTensors(model, []), model[0].weight
+        tensors = ModelTensors(model, [])
+        weight = model[0].weight
 
         for shapes in (layout.parameters, layout.buffers):
             tensors.load(shapes, values := np.arange(total_size(shapes), dtype=np.float32))

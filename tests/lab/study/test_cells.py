@@ -160,7 +160,8 @@ def test_names_the_function_that_failed(tmp_path: Path) -> None:
 
 
 class TestComparison:
-    LONG, SHORT = result(loss=[9, 5, 3, 1]), result(loss=[9, 7, 4])
+    LONG = result(loss=[9, 5, 3, 1])
+    SHORT = result(loss=[9, 7, 4])
 
     def shown(self, directory: Path, table: str) -> list[float]:
         cells = rules(directory, table, mean=self.LONG, median=self.SHORT)

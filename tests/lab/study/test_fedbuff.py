@@ -100,7 +100,8 @@ def test_a_study_reports_simulated_seconds_and_warns(
     comlad.study(study, out=tmp_path, jobs=1)
 
     rows = [line.split(",") for line in (tmp_path / "results.csv").read_text().splitlines()]
-    seconds, clock = rows[0].index("seconds"), rows[0].index("clock")
+    seconds = rows[0].index("seconds")
+    clock = rows[0].index("clock")
     assert [float(row[seconds]) for row in rows[1:]] == [7.5, 2.5, 5.0]
     assert {row[clock] for row in rows[1:]} == {"simulated"}
     assert "simulated seconds" in (tmp_path / "study.md").read_text()

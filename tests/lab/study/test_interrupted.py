@@ -52,7 +52,8 @@ def finished(out: Path) -> dict[Path, int]:
 @pytest.mark.long
 def test_continues_after_it_was_killed(tmp_path: Path) -> None:
     (tmp_path / "gate.py").write_text(GATE)
-    study, out = written(tmp_path, AXIS), tmp_path / "out"
+    study = written(tmp_path, AXIS)
+    out = tmp_path / "out"
     with started(study, out) as process:
         wait_until(
             lambda: len(finished(out)) == 2 and len([*tmp_path.glob("waiting-*")]) == 2,

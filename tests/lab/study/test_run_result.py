@@ -37,7 +37,8 @@ def test_has_a_different_key_after_an_edit_of_the_data(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     problem = {"kind": "softmax-regression", **problem}
-    experiment, keys = read_experiment(tables(problem=problem, coding=None), tmp_path), []
+    experiment = read_experiment(tables(problem=problem, coding=None), tmp_path)
+    keys = []
 
     for text in "aba":
         Path(file).write_text(text)
@@ -49,7 +50,8 @@ def test_has_a_different_key_after_an_edit_of_the_data(
 
 def test_has_a_different_key_after_an_edit_of_a_trace(tmp_path: Path) -> None:
     network = {"groups": {"car": {"devices": 0, "uplink": {"trace": "up"}}}}
-    experiment, keys = read_experiment(tables(network=network), tmp_path), []
+    experiment = read_experiment(tables(network=network), tmp_path)
+    keys = []
 
     for text in "121":
         (tmp_path / "up").write_text(text)

@@ -83,7 +83,8 @@ def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -
 
     def outcome(job: RunJob) -> RunResult:
         first.append(job.tables["seed"])
-        kind, is_first = job.tables["attack"]["kind"], job.tables["seed"] == first[0]
+        kind = job.tables["attack"]["kind"]
+        is_first = job.tables["seed"] == first[0]
         return result(loss=[1, 5 if kind == "zero" else 6 * (kind == "shift" and is_first)])
 
     results = search("budget = 1", outcome)
@@ -134,7 +135,8 @@ def test_starts_from_the_attacks_of_the_file_with_the_tuned_parameter(search: Se
     attack = { own = { attack.factor = -7.0 } }"""
 
     def outcome(job: RunJob) -> RunResult:
-        factor, rate = job.tables["attack"].get("factor", 0), job.tables["step"]["learning_rate"]
+        factor = job.tables["attack"].get("factor", 0)
+        rate = job.tables["step"]["learning_rate"]
         return result(loss=[1, -factor / rate])
 
     assert search(tables, outcome).each("loss")["searched"].tolist() == [14, 14]

@@ -183,7 +183,8 @@ class TestCache:
 @pytest.mark.usefixtures("one_process")
 class TestRunner:
     def test_computes_no_run_twice(self, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-        path, out = written(tmp_path, AXES), tmp_path / "out"
+        path = written(tmp_path, AXES)
+        out = tmp_path / "out"
         run_study(path, out, shard="1/3")
         first = sorted((out / "runs").iterdir())
         assert 0 < len(first) < 8

@@ -32,7 +32,8 @@ Path(__file__).with_suffix(".json").write_bytes(events[-1].removeprefix(b"data: 
 @pytest.mark.parametrize("engine", ["processes", "inprocess"])
 @pytest.mark.long
 def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> None:
-    browser, out = tmp_path / "browser.py", tmp_path / "out"
+    browser = tmp_path / "browser.py"
+    out = tmp_path / "out"
     browser.write_text(BROWSER)
     file = write_experiment_file(tmp_path, SMALL)
 

@@ -138,7 +138,8 @@ class TestReplay:
 
 
 def test_waits_for_the_end_of_the_run(run: Path, report: Report) -> None:
-    summary, hidden = run / "summary.json", run / "later.json"
+    summary = run / "summary.json"
+    hidden = run / "later.json"
     summary.rename(hidden)
     ends = Timer(0.3, hidden.rename, [summary])
     ends.start()
@@ -171,12 +172,14 @@ def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Rep
         "step": {"learning_rate": 0.1},
         "network": {"compute_s": [1, 1, 1, 4.2]},
     }
-    file, out = write_experiment_file(tmp_path, tables), tmp_path / "out"
+    file = write_experiment_file(tmp_path, tables)
+    out = tmp_path / "out"
     comlad(["run", str(file), "--engine", "inprocess", "--out", str(out), "--json"])
 
     printed = report(out)
 
-    text, slow = (out / "report.txt").read_text(), printed["staleness"]["3"]
+    text = (out / "report.txt").read_text()
+    slow = printed["staleness"]["3"]
     assert 0 < printed["by_device"][3]["counted"] == slow["counted"] < 1
     assert f"device 3 counted in {slow['counted']:.0%} of the rounds" in text
     assert "the others were on time in every round" in text
@@ -185,7 +188,8 @@ def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Rep
 
 @pytest.mark.parametrize("per_process", [1, 5])
 def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path: Path) -> None:
-    file, out = write_experiment_file(tmp_path, DIGITS | {"rounds": 2}), tmp_path / "out"
+    file = write_experiment_file(tmp_path, DIGITS | {"rounds": 2})
+    out = tmp_path / "out"
     comlad(["run", str(file), "--engine=inprocess", f"--per-process={per_process}", f"--out={out}"])
 
     comlad(["report", str(out)])

@@ -58,7 +58,8 @@ def run(tmp_path: Path) -> Callable[..., Path]:
     """A function that runs ten rounds in this process and returns the output directory."""
 
     def call(*options: str) -> Path:
-        file, out = write_experiment_file(tmp_path, SMALL), tmp_path / "run"
+        file = write_experiment_file(tmp_path, SMALL)
+        out = tmp_path / "run"
         comlad(["run", str(file), "--engine", "inprocess", "--out", str(out), *options])
         return out
 
@@ -229,7 +230,8 @@ def test_writes_a_file_for_tensorboard_and_replaces_it(run: Callable[..., Path])
     found: dict[tuple[str, int], float] = {}
     while data:  # length, checksum, event, checksum
         end = 12 + int.from_bytes(data[:8], "little")
-        event, data = Event.FromString(data[12:end]), data[end + 4 :]
+        event = Event.FromString(data[12:end])
+        data = data[end + 4 :]
         found |= {(each.tag, event.step): each.simple_value for each in event.summary.value}
     assert [found["loss", step] for step in range(1, 11)] == pytest.approx(losses(directory))
     assert ("_hparams_/session_start_info", 0) in found

@@ -57,7 +57,8 @@ def test_prints_a_line_for_each_new_state_but_not_for_each_round(
 
 
 def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
-    n, height = 200, 30
+    n = 200
+    height = 30
     status = status_after(
         n,
         ready(*range(n - 1)),

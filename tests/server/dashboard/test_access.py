@@ -27,7 +27,8 @@ def keys(tmp_path: Path) -> Path:
 @pytest.fixture
 def port(keys: Path) -> Iterator[int]:
     """The port of a dashboard with the server's keys."""
-    listener, tls = listening("127.0.0.1:0"), TlsKeys(keys / "server")
+    listener = listening("127.0.0.1:0")
+    tls = TlsKeys(keys / "server")
     with DashboardServer("text", cast(Views, None), Access("secret", "c"), tls).serving(listener):
         yield listener.getsockname()[1]
 

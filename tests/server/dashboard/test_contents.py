@@ -78,7 +78,8 @@ def test_shows_only_the_last_distances_if_the_byzantine_devices_are_redrawn(run:
 
 @pytest.mark.parametrize("rounds", [1, 999, 1000, 1001, 50_000])
 def test_keeps_the_ends_and_every_peak_of_each_metric(rounds: int) -> None:
-    draw, curve = random.Random(0), Curve()
+    draw = random.Random(0)
+    curve = Curve()
     peaks = {"loss": rounds // 3, "accuracy": rounds // 2}
     for number in range(1, rounds + 1):
         row = {name: draw.random() + 9 * (number == peak) for name, peak in peaks.items()}

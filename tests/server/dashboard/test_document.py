@@ -50,7 +50,8 @@ def run(tmp_path: Path) -> RunFiles:
 def served(root: Path, port: int = 0) -> Iterator[str]:
     """The URL of a page with all runs below a directory; port 0: a free one."""
     is_over = threading.Event()
-    views, listener = Views(root, None, lambda: None, is_over), create_server(("127.0.0.1", port))
+    views = Views(root, None, lambda: None, is_over)
+    listener = create_server(("127.0.0.1", port))
     with DashboardServer(render(None), views, Access("", "comlad")).serving(listener):
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}/"

@@ -25,7 +25,8 @@ class OneRun:
     """In place of `Views`: a run "a b" whose view changes when the test says so."""
 
     def __init__(self) -> None:
-        self.number, self.is_last = 1, False
+        self.number = 1
+        self.is_last = False
         self.changed = threading.Condition()
 
     def list(self) -> bytes:
@@ -41,7 +42,8 @@ class OneRun:
 
     def change(self, is_last: bool = False) -> None:
         with self.changed:
-            self.number, self.is_last = self.number + 1, is_last
+            self.number = self.number + 1
+            self.is_last = is_last
             self.changed.notify_all()
 
 

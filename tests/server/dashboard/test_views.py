@@ -32,7 +32,8 @@ def views_of(
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the runs `a`, `b` and `study/c`, and a link to one outside of it."""
-    root, outside = tmp_path_factory.mktemp("runs"), tmp_path_factory.mktemp("outside")
+    root = tmp_path_factory.mktemp("runs")
+    outside = tmp_path_factory.mktemp("outside")
     prepared = prepare(experiment_of(2, rounds=3))
     for directory in (root / "a", root / "b", root / "study" / "c", outside / "secret"):
         run_prepared(prepared, directory, RunSettings())
@@ -75,7 +76,8 @@ def test_a_run_in_progress_has_the_status_of_its_server(runs: Path) -> None:
     status = {"state": "training", "closed_rounds": 2}
     views, _ = views_of(runs, runs / "a", lambda: status)
 
-    own, other = views.find("a"), views.find("b")
+    own = views.find("a")
+    other = views.find("b")
 
     assert own is not None
     assert other is not None

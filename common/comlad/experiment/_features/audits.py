@@ -34,17 +34,21 @@ class Audits(Feature):
         return cast("Audit", self.experiment.audit)
 
     def resolved(self) -> dict[str, Any]:
-        experiment, settings, devices = self.experiment, self.settings, self.experiment.devices
+        experiment = self.experiment
+        settings = self.settings
+        devices = self.experiment.devices
         with error_context("[audit]"):
             settings.check(devices.participants)
-            ids, count = list(settings.heterogeneous or ()), devices.count
+            ids = list(settings.heterogeneous or ())
+            count = devices.count
             are_ids = all(0 <= device < count for device in ids)
             require(are_ids, "heterogeneous", ids, f"must be device ids from 0 to {count - 1}")
         rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
         return {"audit": settings.resolved(experiment.device_state, rounding, devices.participants)}
 
     def method_warnings(self, method: Method) -> Iterator[str]:
-        experiment, aggregator = self.experiment, self.experiment.aggregator
+        experiment = self.experiment
+        aggregator = self.experiment.aggregator
         clips = any(isinstance(x, AdaptiveRobustClipping | Clipping) for x in aggregator.before)
         decodes = isinstance(experiment.coding, DecodableCoding)
         if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
@@ -61,7 +65,8 @@ class Audits(Feature):
         if method.state.has_optimizer:
             vectors = method.state.vectors - len(experiment.estimator.replicated)
             state = vectors * method.width * method.dtype.itemsize
-            rounds, participants = experiment.rounds, experiment.devices.participants
+            rounds = experiment.rounds
+            participants = experiment.devices.participants
             count = self.settings.expected_count(rounds, participants)
             if count * state > (updates := rounds * participants * method.max_payload_bytes):
                 yield (
@@ -89,7 +94,8 @@ class Audits(Feature):
     def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
-        rounds, own = self.experiment.rounds, saved.get(Auditor.name)
+        rounds = self.experiment.rounds
+        own = saved.get(Auditor.name)
         auditor = Auditor(self.settings, method, roster, rounds=rounds, start=start, saved=own)
         yield auditor
         if self.settings.rollback:
@@ -103,7 +109,8 @@ class Audits(Feature):
 
 def reassigns_subsets(experiment: Experiment) -> bool:
     """Return True if the subsets of silent and excluded devices go to the other devices."""
-    coding, audit = experiment.coding, experiment.audit
+    coding = experiment.coding
+    audit = experiment.audit
     if audit is None or not audit.reassign or type(coding) is not Cyclic or coding.load > 1:
         return False
     # A weight belongs to a device. Omniscient attackers need the other devices' subsets.

@@ -17,7 +17,8 @@ _MAX_PIXEL = 10
 
 class Backdoors(Feature):
     def check(self) -> None:
-        experiment, trigger = self.experiment, self.experiment.trigger
+        experiment = self.experiment
+        trigger = self.experiment.trigger
         assert trigger is not None
         if getattr(experiment.attack, "trigger", None) not in (None, trigger):
             message = "[evaluation] trigger differs from [attack] trigger; set only one of them"
@@ -39,7 +40,8 @@ class Backdoors(Feature):
 
     def method_warnings(self, method: Method) -> Iterator[str]:
         data = self.run.all_data
-        encoding, pixels = data.encoding, (data.train or data.held_out).get("features")
+        encoding = data.encoding
+        pixels = (data.train or data.held_out).get("features")
         if encoding is None or pixels is None or len(encoding.shape) == 1 or encoding.scales:
             return
         if pixels.dtype != np.uint8 and (largest := pixels.max(initial=0)) > _MAX_PIXEL:

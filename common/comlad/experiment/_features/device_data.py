@@ -58,7 +58,8 @@ class HeldOutEvaluator:
 
     def __init__(self, problem: Problem, held_out: Mapping[int, Arrays], every: int) -> None:
         assert is_on_devices(problem)
-        encoding, self._every = described_encoding(problem), every
+        encoding = described_encoding(problem)
+        self._every = every
         data = {i: evaluation_data(problem, encoding, each, 1) for i, each in held_out.items()}
         self._objectives = {i: cast("Problem", problem).objective(data[i]) for i in data}
 
@@ -84,7 +85,8 @@ def can_evaluate(problem: Problem) -> bool:
 
 def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
     """The completed problem, its data, and the data for the server's objective."""
-    problem, count = experiment.problem, experiment.devices.count
+    problem = experiment.problem
+    count = experiment.devices.count
     if not is_on_devices(problem):
         data = experiment.load_data()
         return problem, data, data

@@ -20,7 +20,8 @@ _USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 
 class LocalSteps(Feature):
     def resolved(self) -> dict[str, Any]:
-        local, step = self.experiment.local, self.experiment.step
+        local = self.experiment.local
+        step = self.experiment.step
         local.load()
         if sends_model_changes(self.experiment) or local.learning_rate:
             return {}
@@ -36,12 +37,14 @@ class LocalSteps(Feature):
 
 def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
     """Compare the server's step with the average of the local models."""
-    local, step = experiment.local, experiment.step
+    local = experiment.local
+    step = experiment.step
     if not isinstance(step, Sgd):
         return
     unit = local.learning_rate or 1.0  # plain local steps divide the model difference by their rate
     of_senders = isinstance(experiment.aggregator.rule, MeanOfSenders) and _sends_top_k(experiment)
-    factor, most = step.learning_rate / unit, 1.5 if of_senders else 5.0
+    factor = step.learning_rate / unit
+    most = 1.5 if of_senders else 5.0
     if not 0.05 * (1 - step.momentum) <= factor <= most:
         effect = "may diverge" if factor > most else "will barely progress"
         yield (
@@ -51,8 +54,11 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def _compression_warnings(experiment: Experiment) -> Iterator[str]:
-    step, aggregator, estimator = experiment.step, experiment.aggregator, experiment.estimator
-    has_mask, is_top_k = mask_scope(experiment.compressor) == "round", _sends_top_k(experiment)
+    step = experiment.step
+    aggregator = experiment.aggregator
+    estimator = experiment.estimator
+    has_mask = mask_scope(experiment.compressor) == "round"
+    is_top_k = _sends_top_k(experiment)
     if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
         yield (
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "

@@ -30,7 +30,8 @@ class DifferentialPrivacy(Feature):
         self.settings.check_simulated()
 
     def describe(self) -> list[str]:
-        rounds, devices = self.experiment.rounds, self.experiment.devices.participants
+        rounds = self.experiment.rounds
+        devices = self.experiment.devices.participants
         dimension = self.run.objective.dimension
         lines = self.settings.describe(rounds, dimension, devices, self.run.sizes)
         return [f"privacy: {line}" for line in lines]

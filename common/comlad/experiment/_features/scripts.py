@@ -39,7 +39,8 @@ class _SampleCounts(RoundHook):
     name = "samples"
 
     def __init__(self, roster: Roster) -> None:
-        self._roster, self._closed = roster, roster.samples
+        self._roster = roster
+        self._closed = roster.samples
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         trailer = indices[-SAMPLES_TRAILER_BYTES:]

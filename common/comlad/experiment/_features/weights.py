@@ -22,7 +22,8 @@ class SampleWeights(Feature):
         roster.samples = sample_counts(self.run) if self.run.data.train else {}
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        weighting, aggregation = self.experiment.weighting(samples), self.experiment.aggregator
+        weighting = self.experiment.weighting(samples)
+        aggregation = self.experiment.aggregator
         weights = {
             "by_device": {str(device): weight for device, weight in weighting.weights.items()},
             "tolerated": weighting.byzantine(),

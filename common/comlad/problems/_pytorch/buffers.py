@@ -35,7 +35,8 @@ class FlatBuffers:
     """
 
     def __init__(self, model: str, module: Any, new: Snapshot, trials: list[Snapshot]) -> None:
-        (before, trained, evaluated), saved = trials, module.state_dict().keys()
+        (before, trained, evaluated) = trials
+        saved = module.state_dict().keys()
         for name, layer in module.named_modules():
             if isinstance(layer, _BatchNorm) and layer.running_mean is None:
                 reason = (
@@ -96,7 +97,8 @@ def _initial(name: str, new: Snapshot, trained: Snapshot) -> Any:
 def _is_written(name: str, before: Snapshot, after: Snapshot) -> bool:
     if not _is_equal(name, before, after):
         return True
-    old, new = before[name], after[name]
+    old = before[name]
+    new = after[name]
     return new.is_tracked or old.tensor is not new.tensor or old.version != new.version
 
 

@@ -49,7 +49,8 @@ class SampleClipper:
     def __init__(
         self, module: Any, loss: Callable[..., Any], inputs: Any, targets: Any, limit: int | None
     ) -> None:
-        self._loss, self._has_warned = loss, False
+        self._loss = loss
+        self._has_warned = False
         is_plain = _is_plain_sequence(module, inputs)
         self._gradients = self._by_layers if is_plain else self._per_sample
         numbers = sum(each.rows.shape[1] for each in self._gradients(module, inputs, targets))
@@ -95,9 +96,11 @@ class SampleClipper:
         return [_Gradients(found[name].reshape(len(inputs), -1)) for name in trained]
 
     def _by_layers(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
-        passed, outputs = [], []
+        passed = []
+        outputs = []
         for layer in module:
-            before, inputs = inputs, layer(inputs)
+            before = inputs
+            inputs = layer(inputs)
             if type(layer) in _DIMENSIONS:
                 passed.append((layer, before.detach()))
                 outputs.append(inputs)
@@ -105,12 +108,14 @@ class SampleClipper:
         gradients = []
         for (layer, before), after in zip(passed, torch.autograd.grad(total, outputs), strict=True):
             if type(layer) is nn.Linear:
-                weight, bias = _Gradients(after, before), after
+                weight = _Gradients(after, before)
+                bias = after
             else:
                 window = layer.kernel_size, layer.dilation, layer.padding, layer.stride
                 patches = nn.functional.unfold(before, *window)
                 kernels = torch.bmm(after.flatten(2), patches.transpose(1, 2))
-                weight, bias = _Gradients(kernels.flatten(1)), after.sum((2, 3))
+                weight = _Gradients(kernels.flatten(1))
+                bias = after.sum((2, 3))
             gradients += [weight] if layer.bias is None else [weight, _Gradients(bias)]
         return gradients
 

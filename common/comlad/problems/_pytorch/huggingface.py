@@ -31,7 +31,8 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
     The transformers class `auto_class` loads the files. Given the number of `classes`, the head may
     be newly initialized; otherwise the files must contain all weights.
     """
-    name, dtype = problem.model, problem.dtype and getattr(torch, problem.dtype)
+    name = problem.model
+    dtype = problem.dtype and getattr(torch, problem.dtype)
     if is_reference(name):
         module = new_module(name, loaded_function(name))
         for parameter in module.parameters():  # buffers keep their dtype
@@ -131,9 +132,11 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
         targets = layers
     # Merging an adapter into a tied weight would also change the layer that shares it.
     named = dict(module.named_parameters(remove_duplicate=False))
-    uses, ends = Counter(map(id, named.values())), tuple(f".{x}.weight" for x in targets)
+    uses = Counter(map(id, named.values()))
+    ends = tuple(f".{x}.weight" for x in targets)
     tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
-    requirement, hint = "must not include tied weights", f"{listed(tied)} is tied to another layer"
+    requirement = "must not include tied weights"
+    hint = f"{listed(tied)} is tied to another layer"
     require(not tied, "lora.targets", targets, requirement, hint, code="conflict")
     grouped = [k for k, x in module.named_modules() if getattr(x, "groups", 1) != 1]
     grouped = [name for name in grouped if f".{name}.weight".endswith(ends)]

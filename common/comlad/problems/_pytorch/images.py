@@ -137,14 +137,16 @@ def _check_images(images: Any) -> None:
 
 def _fit_head(module: Any, classes: int) -> None:
     """Replace the head of a custom model if it has the wrong number of classes."""
-    inner, dtype = getattr(module, "timm_model", module), next(module.parameters()).dtype
+    inner = getattr(module, "timm_model", module)
+    dtype = next(module.parameters()).dtype
     if hasattr(inner, "reset_classifier"):
         if inner.num_classes != classes:
             inner.reset_classifier(classes)
             for parameter in head_parameters(module).values():
                 parameter.data = parameter.data.to(dtype)
     elif hasattr(module, "config"):
-        head, before = head_parameters(module), module.config.num_labels
+        head = head_parameters(module)
+        before = module.config.num_labels
         for name, part in list(module.named_modules()):
             if f"{name}.weight" in head and getattr(part, "out_features", 0) == before != classes:
                 module.set_submodule(name, torch.nn.Linear(part.in_features, classes, dtype=dtype))
@@ -165,10 +167,12 @@ def _preprocessing(module: Any, name: str, image_size: int | None) -> _Preproces
         mode = "bicubic" if timm_config.get("interpolation") == "bicubic" else "bilinear"
         size = chosen or tuple(timm_config["input_size"][1:])
         return _Preprocessing(size, tuple(timm_config["mean"]), tuple(timm_config["std"]), mode)
-    config, table = getattr(module, "config", None), _processor_table(module, name)
+    config = getattr(module, "config", None)
+    table = _processor_table(module, name)
     mean, std = np.outer([0.0, 1.0], np.ones(getattr(config, "num_channels", 1)))
     if table.get("do_normalize", bool(table)):
-        mean, std = mean + table["image_mean"], std * table["image_std"]
+        mean = mean + table["image_mean"]
+        std = std * table["image_std"]
     native = _pair(getattr(config, "image_size", None))
     chosen = chosen or _pair(table.get("crop_size" if table.get("do_center_crop") else "size"))
     can_interpolate = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters

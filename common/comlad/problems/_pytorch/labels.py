@@ -40,7 +40,8 @@ class LabelObjective(TorchObjective):
     def __init__(self, data: Data, problem: NeuralNetwork, loss: str) -> None:
         super().__init__(data, problem)
         labels = self.labels
-        self._loss_name, self._loss = loss, _function("loss", loss, LOSSES)
+        self._loss_name = loss
+        self._loss = _function("loss", loss, LOSSES)
         self._has_custom_loss = loss not in LOSSES
         is_raw = self._has_custom_loss and not np.any(data.train.get("classes", 0))
         if labels.ndim != 1 and not is_raw:
@@ -49,7 +50,8 @@ class LabelObjective(TorchObjective):
             self._classes = class_count(labels, data.train.get("classes"))
         if not labels.size:  # a blank sample, on which the loss cannot be tried
             self._loss = lambda out, _: sum(x.sum() for x in tree_leaves(out) if torch.is_tensor(x))
-        self._is_raw, model = is_raw, problem.model
+        self._is_raw = is_raw
+        model = problem.model
         self._is_own_module = is_reference(model) and not isinstance(problem, Pretrained)
         self._are_images = self.features.ndim in (3, 4) and (
             self.features.dtype == np.uint8
@@ -66,10 +68,12 @@ class LabelObjective(TorchObjective):
         self._start(features, labels, tuple(self._inputs(features).shape))
 
     def clipped_gradients(self, model: Vector, subsets: Indices, clips: Floats) -> Floats:
-        clipper, result = self._clipper, np.zeros((len(subsets), self.dimension))
+        clipper = self._clipper
+        result = np.zeros((len(subsets), self.dimension))
 
         def compute(row: int, replica: Replica) -> None:
-            subset, device = int(subsets[row]), self._network.device
+            subset = int(subsets[row])
+            device = self._network.device
             members = self._starts[subset] + np.arange(self.sizes[subset])
             for start in range(0, len(members), clipper.chunk):
                 own = members[start : start + clipper.chunk]
@@ -104,7 +108,8 @@ class LabelObjective(TorchObjective):
             metrics |= scores(self._as_rows(outputs), self.held_out["labels"], self.encoding)
         if self.encoding and self.encoding.label_scale:  # restore the user's unit
             mean, deviation = map(float, np.concatenate(self.encoding.label_scale))
-            outputs, targets = outputs * deviation + mean, targets * deviation + mean
+            outputs = outputs * deviation + mean
+            targets = targets * deviation + mean
         return metrics | self._problem.custom_metrics(outputs, targets)
 
     def outputs(self, model: Floats, features: Vector) -> Vector | None:
@@ -135,7 +140,8 @@ class LabelObjective(TorchObjective):
 
     @cached_property
     def _clipper(self) -> SampleClipper:
-        network, problem = self._network, self._problem
+        network = self._network
+        problem = self._problem
         if self.has_half_precision:
             reason = "must be float32 with [privacy]: 16-bit floats are too coarse for clipping"
             raise setting_error("model", problem.model, reason, "conflict")
@@ -267,7 +273,9 @@ def _mixes_samples(module: Any, run: Callable[..., Any], shape: Sequence[int]) -
     The test uses synthetic samples of this shape, so that all hosts agree. The result is None if
     the module rejects them, or if an output does not have one row per sample.
     """
-    inputs, state, results = torch.zeros(3, *shape), torch.get_rng_state(), []
+    inputs = torch.zeros(3, *shape)
+    state = torch.get_rng_state()
+    results = []
     with torch.no_grad(), suppress(Exception):
         for others in (0, 1):
             inputs[[0, 2]] = others

@@ -68,7 +68,10 @@ class FlatModule:
         trial: Callable[[Any], Forward],
         check: Callable[[Any, Forward], Any],
     ) -> None:
-        self._problem, self._name, self._build, self._trial = problem, problem.model, build, trial
+        self._problem = problem
+        self._name = problem.model
+        self._build = build
+        self._trial = trial
         self.device = _device(problem.device)
         self.draws: dict[bool, bool] = {}  # by training mode: the module uses random numbers
         self.activations = 0  # the total number of layer outputs for the example batch
@@ -154,7 +157,8 @@ class FlatModule:
 
         module, new, _ = self._initialize()
         self._connect_gradients(module)
-        example, trials = self._trial(module), [snapshot(module)]
+        example = self._trial(module)
+        trials = [snapshot(module)]
         layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
         hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
         # Run the last passes without gradients: deepcopy fails on cached tensors that have them.
@@ -192,7 +196,8 @@ class FlatModule:
             hooks = [x.register_forward_hook(lambda _, __, y: _tracked(y)) for x in tables]
             hooks.append(module.register_forward_pre_hook(lambda _, x: tuple(map(_tracked, x))))
             if len(remaining := self._without_gradient(module)) < len(self._untrained):
-                self._untrained, hooks = remaining, []
+                self._untrained = remaining
+                hooks = []
             for hook in hooks:
                 hook.remove()
 
@@ -296,4 +301,5 @@ def _trainable(module: Any) -> Tensors:
 
 def _set_values(parameters: Tensors, values: Tensors) -> None:
     for parameter, value in zip(parameters, values, strict=True):
-        parameter.grad, parameter.data = None, value
+        parameter.grad = None
+        parameter.data = value

@@ -38,7 +38,8 @@ T = TypeVar("T")
 logger = logging.getLogger("comlad.evaluation")  # `comlad run` shows it with its progress
 
 # The default limits of one forward pass: samples, and activations summed over all layers.
-_MAX_CHUNK, _MAX_ACTIVATIONS = 128, 2**26
+_MAX_CHUNK = 128
+_MAX_ACTIVATIONS = 2**26
 # Evaluation logs its progress after this many activations, about 30 seconds on one core.
 _LOG_EVERY = 2**30
 
@@ -73,7 +74,8 @@ class TorchObjective(SampleObjective):
 
         Real samples are `ratio` times as long.
         """
-        problem, name = self._problem, self._problem.model
+        problem = self._problem
+        name = self._problem.model
 
         def trial(module: Any) -> Forward:
             with blaming("model", name, f"failed on a batch of shape {shape}"):
@@ -123,7 +125,8 @@ class TorchObjective(SampleObjective):
         if not len(buffers):
             return self
         own = copy(self)
-        own._buffers, own._trained = buffers, {}
+        own._buffers = buffers
+        own._trained = {}
         return own
 
     def trained_buffers(self) -> Vector | None:
@@ -141,7 +144,9 @@ class TorchObjective(SampleObjective):
         result = np.empty((len(subsets), self.dimension), np.float32)
 
         def compute(row: int, replica: Replica) -> None:
-            subset, trained, buffers = int(subsets[row]), self._trained, self._network.buffers
+            subset = int(subsets[row])
+            trained = self._trained
+            buffers = self._network.buffers
             if trained and subset in trained:
                 buffers.write(replica.module, trained[subset])
             self._write_gradient(replica, subset, samples[row], result[row])
@@ -198,14 +203,16 @@ class TorchObjective(SampleObjective):
             # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
             for part, parameter in zip(parts, replica.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
-                before, parameter.grad = part if chunk.start else part.new_zeros(()), None
+                before = part if chunk.start else part.new_zeros(())
+                parameter.grad = None
                 torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
 
     def _evaluate_held_out(
         self, model: Vector, keep: Callable[[Forward], T]
     ) -> tuple[dict[str, float], list[T]]:
         """Return the training and the held-out loss, and `keep` of each held-out batch."""
-        features, labels = self.held_out["features"], self.held_out["labels"]
+        features = self.held_out["features"]
+        labels = self.held_out["labels"]
         batches = self._batches(lambda x: (float(x.loss()), keep(x)), model, features, labels)
         held_out = self._mean([loss for loss, _ in batches], labels)
         loss = held_out if features is self.features else self.loss(model)
@@ -219,13 +226,15 @@ class TorchObjective(SampleObjective):
         self, function: Callable[[Forward], T], model: Vector, features: Vector, labels: Vector
     ) -> list[T]:
         """Split the samples into batches, and apply a function to each forward pass."""
-        everything, chunks = np.arange(len(labels)), self._chunks(len(labels))
+        everything = np.arange(len(labels))
+        chunks = self._chunks(len(labels))
 
         def compute(i: int, replica: Replica) -> T:
             members = everything[chunks[i]]
             return self._apply(function, replica, (features[members], labels[members]), members)
 
-        results, every = [], math.ceil(_LOG_EVERY / self._activations / self._chunk)
+        results = []
+        every = math.ceil(_LOG_EVERY / self._activations / self._chunk)
         for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
             results.append(result)
             if len(chunks) > every and (i % every == 0 or i == len(chunks) - 1):
@@ -250,7 +259,8 @@ class TorchObjective(SampleObjective):
         self, function: Callable[[Forward], T], replica: Replica, batch: Batch, key: Indices
     ) -> T:
         """Apply a function to a batch's forward pass, with dropout masks that depend on `key`."""
-        device, training = self._network.device, replica.training
+        device = self._network.device
+        training = replica.training
 
         def forward() -> T:
             with torch.set_grad_enabled(training):

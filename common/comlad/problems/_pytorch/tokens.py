@@ -42,7 +42,9 @@ class TokenObjective(TorchObjective):
 
     def __init__(self, data: Data, problem: Pretrained, length: int) -> None:
         super().__init__(data, problem)
-        ids, labels, self.length = self.features, self.labels, length
+        ids = self.features
+        labels = self.labels
+        self.length = length
         if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
             raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
         example = np.tile(np.arange(min(_EXAMPLE_LENGTH, self.length)) % 2, (2, 1))
@@ -74,7 +76,8 @@ class TokenObjective(TorchObjective):
         """Per sequence, 1 if greedy decoding yields all labels, otherwise 0; NaN if undefined."""
 
         def matches(batch: Forward) -> Any:
-            (best, tokens), wanted = batch.outputs[:, :-1].max(dim=-1), batch.targets[:, 1:]
+            (best, tokens) = batch.outputs[:, :-1].max(dim=-1)
+            wanted = batch.targets[:, 1:]
             is_match = ((tokens == wanted) | (wanted == IGNORED)).all(dim=1).float()
             return is_match.masked_fill(best.isnan().any(dim=1), np.nan).cpu().numpy()
 
@@ -112,7 +115,8 @@ class TokenObjective(TorchObjective):
         if problem.lora and not is_reference(problem.model):
             with self._evaluating(model) as replica:
                 config = replica.module.peft_config["default"]
-                config.base_model_name_or_path, config.revision = problem.model, problem.revision
+                config.base_model_name_or_path = problem.model
+                config.revision = problem.revision
                 replica.module.save_pretrained(directory, save_embedding_layers=False)
             (directory / "README.md").unlink(missing_ok=True)  # a template that leaks a local path
         elif not super().export(model, directory):
@@ -134,20 +138,23 @@ class TokenObjective(TorchObjective):
     def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
         longest = int((features != PADDING).sum(axis=1).max())
         ids, targets = (torch.tensor(x[:, :longest], device=device) for x in (features, labels))
-        mask, ids = (ids != PADDING).long(), ids.clamp(min=0)
+        mask = (ids != PADDING).long()
+        ids = ids.clamp(min=0)
         base = module.get_base_model() if hasattr(module, "get_base_model") else module
         accepted = inspect.signature(base.forward).parameters
         if "labels" in accepted:
             options = {"use_cache": False} if "use_cache" in accepted else {}
             outputs = module(input_ids=ids, attention_mask=mask, labels=targets, **options)
             return Forward(outputs.logits, targets, lambda: outputs.loss)
-        logits, following = module(ids), F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
+        logits = module(ids)
+        following = F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
         return Forward(
             logits, targets, lambda: F.cross_entropy(logits.flatten(0, 1).float(), following)
         )
 
     def _check(self, module: Any, example: Forward) -> _Traits:
-        shape, name = tuple(getattr(example.outputs, "shape", ())), self._problem.model
+        shape = tuple(getattr(example.outputs, "shape", ()))
+        name = self._problem.model
         ids = example.targets.numpy()
         if shape[:-1] != ids.shape:
             reason = f"returned logits of shape {shape} for token ids of shape {ids.shape}"
@@ -156,8 +163,10 @@ class TokenObjective(TorchObjective):
         if not (torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad):
             reason = f"returned the loss {loss}; expected a scalar tensor"
             raise setting_error("model", name, reason, "wrong-type")
-        other, first_only = ids.copy(), np.full_like(ids, IGNORED)
-        other[:, -1], first_only[:, 0] = 1 - ids[:, -1], 0
+        other = ids.copy()
+        first_only = np.full_like(ids, IGNORED)
+        other[:, -1] = 1 - ids[:, -1]
+        first_only[:, 0] = 0
         with torch.no_grad():
             one, two = (self._forward(module, x, first_only, "cpu") for x in (ids, other))
             # Not exactly 0 in a mixture of experts, where rounding depends on an expert's batch.
@@ -172,7 +181,8 @@ class TokenObjective(TorchObjective):
         return _Traits(max(tables, default=shape[-1]), shifts, looks_ahead)
 
     def _check_tokens(self, ids: Vector, labels: Vector) -> None:
-        name, is_labelled = self._problem.model, labels != IGNORED
+        name = self._problem.model
+        is_labelled = labels != IGNORED
         if not is_labelled[:, 1:].any(axis=1).all():
             raise array_error("labels", "has a sequence with no label after its first token")
         for what, values, count in (

@@ -51,7 +51,8 @@ def bandwidth_study(
         raise ConfigError(message, key="--loopback", code="conflict")
     changes = Changes([] if rounds is None else [f"rounds={rounds}"], seed=seed)
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
-    axes, tables = dict(study.axes), study.tables
+    axes = dict(study.axes)
+    tables = study.tables
     if files:
         methods, seeds = _methods(files, changes)
         axes["method"] = methods
@@ -74,13 +75,15 @@ def bandwidth_study(
 def _network(link: str) -> dict[str, Any]:
     with error_context("--link"):
         if link.endswith(".toml"):
-            table, directory = read_toml(Path(link)).get("network"), Path(link).parent
+            table = read_toml(Path(link)).get("network")
+            directory = Path(link).parent
             require(isinstance(table, dict), "file", link, "must have a [network] table")
         else:
             keys = [part if "=" in part else f"profile={part}" for part in link.split(",")]
             is_one = len({key.partition("=")[0] for key in keys}) == len(keys)
             require(is_one, "value", link, "must set each key once", "repeat --link for each link")
-            table, directory = with_assignments({}, keys), Path()
+            table = with_assignments({}, keys)
+            directory = Path()
         return Network.from_table(table or {}, directory).to_table()
 
 
@@ -92,7 +95,8 @@ def _methods(
     seeds = {}
     for path in files:
         tables = write_experiment(read_experiment_file(path, changes.assignments))
-        name, seeds[path] = tables.pop("name"), tables.pop("seed")
+        name = tables.pop("name")
+        seeds[path] = tables.pop("seed")
         name = str(path) if name in methods else name
         if name in methods:
             raise ConfigError(f"{path} is listed more than once", code="conflict")

@@ -10,7 +10,10 @@ from scipy.stats import linregress
 
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
-_DM21, _VR, _SGDM, _NAIVE = "Byz-DM21", "Byz-VR-DM21", "Byz-EF21-SGDM", "naive SGD"
+_DM21 = "Byz-DM21"
+_VR = "Byz-VR-DM21"
+_SGDM = "Byz-EF21-SGDM"
+_NAIVE = "naive SGD"
 _ATTACKS = ("SF", "LF", "IPM", "ALIE")
 _MAIN = ("SF", "ALIE")  # the attacks of the claims that do not cover all four
 _WITHIN = 0.1
@@ -25,7 +28,8 @@ _WHY_NOT = (
     "optimum."
 )
 
-_STRAIGHT, _FALL = 0.95, 1e-3
+_STRAIGHT = 0.95
+_FALL = 1e-3
 
 _MOMENTA = (0.1, 0.03, 0.01)
 _FLOOR = "η = 0.03"
@@ -59,7 +63,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     if "rule" in results.study.axes:  # only in the extended study
         results = results.where(rule="CWTM")
     # Measured per run, so that the values are infinite for a run that diverged.
-    relative, growth = results.each(_relative_gradient), results.each(_growth)
+    relative = results.each(_relative_gradient)
+    growth = results.each(_growth)
     for name in (_DM21, _VR):
         ratios = {f"final / initial ‖∇F‖² under {x}": relative[x, name] for x in _ATTACKS}
         yield Claim(
@@ -126,7 +131,8 @@ def batch_claims(results: StudyResults) -> Iterator[Claim]:
 
 def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
     final = results.each(final_gradient)
-    lad, both = "Com-LAD, d = 3", ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
+    lad = "Com-LAD, d = 3"
+    both = ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
 
     def larger(name: str, attack: str) -> NDArray[np.float64]:
         return final[name, attack, "redrawn"] / final[name, attack, "fixed"]
@@ -207,20 +213,24 @@ def _line(run: RunResult) -> tuple[float, float, float]:
 
     Returns the slope, R², and the ratio of the second half's slope to the first half's.
     """
-    losses, rounds = np.array(run.metrics["loss"]), np.array(run.rounds)
+    losses = np.array(run.metrics["loss"])
+    rounds = np.array(run.rounds)
     end = int(np.flatnonzero(losses <= 2 * losses.min())[0]) + 1
     start = end // 10  # skip the warm-up of the momentum
     if end - start < 6:
         return math.nan, math.nan, math.nan
-    x, y = rounds[start:end], np.log(losses[start:end])
+    x = rounds[start:end]
+    y = np.log(losses[start:end])
     middle = len(x) // 2
-    first, second = linregress(x[:middle], y[:middle]), linregress(x[middle:], y[middle:])
+    first = linregress(x[:middle], y[:middle])
+    second = linregress(x[middle:], y[middle:])
     whole = linregress(x, y)
     return float(whole.slope), float(whole.rvalue**2), float(second.slope / first.slope)
 
 
 def linear_claims(results: StudyResults) -> Iterator[Claim]:
-    r2, halves = results.each(straightness), results.each(lambda run: _line(run)[2])
+    r2 = results.each(straightness)
+    halves = results.each(lambda run: _line(run)[2])
     falls = results.each(smallest_relative_loss)
     for name in (_DM21, _VR):
         yield Claim(

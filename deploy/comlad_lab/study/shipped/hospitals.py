@@ -28,8 +28,10 @@ def _samples() -> Samples:
     """The training samples and the held-out test set, which are the same for every seed."""
     samples = read_samples("breast-cancer")
     order = np.random.default_rng(0).permutation(len(samples.labels))
-    test, train = order[:_HELD_OUT], order[_HELD_OUT:]
-    features, labels = samples.features, samples.labels
+    test = order[:_HELD_OUT]
+    train = order[_HELD_OUT:]
+    features = samples.features
+    labels = samples.labels
     return Samples(features[train], labels[train], test=(features[test], labels[test]))
 
 

@@ -24,7 +24,8 @@ _UNDERWEIGHTED = (
 )
 
 # Figure 5.
-_LOW, _HIGH = "σ_H = 0", "σ_H = 0.1"
+_LOW = "σ_H = 0"
+_HIGH = "σ_H = 0.1"
 _RULES = ("CWTM", "CWTM-NNM")
 _ALREADY_DIFFERENT = (
     "Derived: the subsets differ at σ_H = 0 too, since each has its own model x̂_k. σ_H = 0.1 only "
@@ -32,9 +33,12 @@ _ALREADY_DIFFERENT = (
 )
 
 # Figure 6.
-_VA, _TGN = "Com-VA", "Com-TGN"
-_CWTM, _NNM = "Com-CWTM", "Com-CWTM-NNM"
-_LAD, _LAD_NNM = "Com-LAD-CWTM", "Com-LAD-CWTM-NNM"
+_VA = "Com-VA"
+_TGN = "Com-TGN"
+_CWTM = "Com-CWTM"
+_NNM = "Com-CWTM-NNM"
+_LAD = "Com-LAD-CWTM"
+_LAD_NNM = "Com-LAD-CWTM-NNM"
 _SELECTIVE = (
     "Measured at initialization: with d = 1, NNM and TGN suppress honest devices with large "
     "gradients. TGN drops about half of the honest gradients that are among the 20 largest."
@@ -107,7 +111,8 @@ def fig5_claims(results: StudyResults) -> Iterator[Claim]:
 
 def fig6_claims(results: StudyResults) -> Iterator[Claim]:
     losses = Losses(results)
-    below, ratio = losses.below, losses.ratio
+    below = losses.below
+    ratio = losses.ratio
     reasons = {_NNM: _SELECTIVE, _TGN: _SELECTIVE, _CWTM: _ZEROS}
     yield _mean_is_worst(losses, _VA, [_CWTM, _NNM, _TGN, _LAD, _LAD_NNM], 30, reasons)
     for better, worse in ((_LAD_NNM, _LAD), (_LAD, _CWTM), (_LAD_NNM, _NNM)):

@@ -36,7 +36,9 @@ class Bounds:
     @property
     def constants(self) -> tuple[float, float]:
         """κ1 and κ2, from (21) and (22)."""
-        n, h, d = self.devices, self.honest, self.load
+        n = self.devices
+        h = self.honest
+        d = self.load
         compression = (1 / h + 1) * 4 * self.delta / d
         kappa1 = n * self.beta**2 * compression + 4 * self.beta**2 * (n - d) * n / (d * h * (n - 1))
         kappa2 = (compression + 4 * coverage_imbalance(n, h, d)) / n
@@ -66,7 +68,9 @@ class Bounds:
         The paper's typesetting leaves open whether the root covers κ or the whole fraction; only
         the latter gives its threshold for d. It assumes Byzantine devices and no compression.
         """
-        n, h, d = self.devices, self.honest, self.load
+        n = self.devices
+        h = self.honest
+        d = self.load
         ratio = self.kappa * (n - d) * n / (d * h * (n - h))
         return self.beta**2 * math.sqrt(ratio)
 
@@ -76,7 +80,8 @@ class Bounds:
 
     def smallest_useful_load(self) -> float:
         """The d above which (35) is below (36): N² / (κ H (N − H) + N)."""
-        n, h = self.devices, self.honest
+        n = self.devices
+        h = self.honest
         return n**2 / (self.kappa * h * (n - h) + n)
 
 
@@ -85,7 +90,9 @@ def coverage_imbalance(devices: int, honest: int, load: int) -> float:
 
     E‖(1/(dH)) h Ŝ − (1/N) 1‖² = (N−H)(N−d) / (dH(N−1)N).
     """
-    n, h, d = devices, honest, load
+    n = devices
+    h = honest
+    d = load
     return (n - h) * (n - d) / (d * h * (n - 1) * n)
 
 
@@ -177,7 +184,8 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
 
 def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
     """Write the plot, its numbers and its page; return the results as JSON."""
-    title, formula = f"Figure {figure.key[-1]}: {figure.title}", f"Formula {figure.setting}."
+    title = f"Figure {figure.key[-1]}: {figure.title}"
+    formula = f"Formula {figure.setting}."
     write_file(out / "results.csv", to_csv(rows(figure)))
     plot = _draw(figure)
     plot.add_heading(title, formula)
@@ -194,7 +202,8 @@ def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, A
 
 def _draw(figure: TheoryFigure) -> StyledFigure:
     values, errors = np.array([(row[figure.variable], row["error"]) for row in rows(figure)]).T
-    marked, color = np.isin(values, figure.shown), COLORS[3]
+    marked = np.isin(values, figure.shown)
+    color = COLORS[3]
     offset = 5, -13 if errors[-1] > errors[0] else 5  # labels on the concave side
     with drawing(7.2, 3.8) as plot:
         axes = plot.add_subplot(xlabel=figure.axis, ylabel="error term (33), κ₁√κ / √κ₂")

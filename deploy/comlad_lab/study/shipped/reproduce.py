@@ -40,7 +40,8 @@ def reproduce(
     if rounds is not None:  # the studies that measure rates set their own rounds
         require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
         changes = Changes([f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"], seeds)
-    options, results = RunOptions(jobs, hidden=as_json), []
+    options = RunOptions(jobs, hidden=as_json)
+    results = []
     for name in (each for each in FIGURES if each in figures or "all" in figures):
         if name in _THEORY:
             results.append(write_theory(_THEORY[name](), out / name, is_quiet=as_json))

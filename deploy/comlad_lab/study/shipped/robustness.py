@@ -11,7 +11,8 @@ _UNEVEN = "α = 0.1"
 
 
 def claims(results: StudyResults) -> Iterator[Claim]:
-    accuracy, axes = results.each("accuracy"), results.study.axes
+    accuracy = results.each("accuracy")
+    axes = results.study.axes
 
     def worst(rule: str, attacks: Iterable[str]) -> NDArray[np.float64]:
         return min((accuracy[_UNEVEN, rule, x] for x in attacks), key=lambda x: x.mean())

@@ -7,7 +7,8 @@ from numpy.typing import NDArray
 
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults
 
-_WAIT, _CACHE = "wait for all", "cached updates"
+_WAIT = "wait for all"
+_CACHE = "cached updates"
 _NEVER = "At least one seed never reaches the target."
 
 
@@ -18,7 +19,8 @@ def _final(run: RunResult) -> float:
 def claims(results: StudyResults) -> Iterator[Claim]:
     attacks = [x for x in results.study.axes.get("attack", ()) if x != "no attack"]
     plain = results.where(attack="no attack") if attacks else results
-    final, speedup = plain.each(_final), 2 if attacks else 7
+    final = plain.each(_final)
+    speedup = 2 if attacks else 7
 
     def seconds(method: str) -> NDArray[np.float64]:
         pairs = zip(plain.runs[method,], final[_WAIT] / 100 - 0.02, strict=True)
@@ -28,7 +30,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         return min((results.each(_final)[method, attack] for attack in attacks), key=np.mean)
 
     for method in (x for x in results.study.axes["method"] if x.startswith(_CACHE)):
-        name, ratio = method.capitalize(), seconds(method) / seconds(_WAIT).clip(1e-9)
+        name = method.capitalize()
+        ratio = seconds(method) / seconds(_WAIT).clip(1e-9)
         lost = Comparison("accuracy lost, in points", final[_WAIT] - final[method], 1.0)
         yield Claim(f"{name}: accuracy is within 1 point of waiting for all", lost)
         reason = _NEVER if np.isnan(ratio).any() else ""

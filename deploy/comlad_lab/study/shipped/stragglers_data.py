@@ -48,8 +48,10 @@ class _OwnClasses(SampleData):
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
         if not (slow := self.slow):
             return SampleData.split_into(self, subsets, seed, samples)
-        rng, labels = np.random.default_rng(seed), samples.labels
-        is_own, owners = np.isin(labels, rng.permutation(10)[: min(slow, 3)]), np.empty_like(labels)
+        rng = np.random.default_rng(seed)
+        labels = samples.labels
+        is_own = np.isin(labels, rng.permutation(10)[: min(slow, 3)])
+        owners = np.empty_like(labels)
         owners[is_own] = dirichlet_split(labels[is_own], slow, self.alpha, rng)
         owners[~is_own] = slow + dirichlet_split(labels[~is_own], subsets - slow, self.alpha, rng)
         return SampleData(split="owner").split_into(subsets, seed, replace(samples, owners=owners))

@@ -9,7 +9,8 @@ from numpy.typing import NDArray
 from comlad.datasets import read_samples
 
 # The mean and standard deviation of all training pixels, scaled to [0, 1].
-_MEAN, _DEVIATION = 0.286, 0.353
+_MEAN = 0.286
+_DEVIATION = 0.353
 
 
 def perceptron() -> Any:

@@ -71,8 +71,11 @@ class TestFigures:
 
 
 def test_lemma_1_agrees_with_random_tasks() -> None:
-    n, honest, d = 12, 7, 4
-    rng, matrix = fresh_rng(7), np.zeros((n, n))
+    n = 12
+    honest = 7
+    d = 4
+    rng = fresh_rng(7)
+    matrix = np.zeros((n, n))
     for row in range(n):
         matrix[row, (row + np.arange(d)) % n] = 1
 

@@ -28,8 +28,10 @@ def experiments(figure: str) -> dict[str, dict[str, Any]]:
     return {str(variant): dict(variant.tables) for variant in study.variants()}
 
 
-FIGURE_4, FIGURE_6 = experiments("fig4"), experiments("fig6")
-MEAN, TRIMMED = FIGURE_4["VA"]["aggregator"], FIGURE_4["CWTM"]["aggregator"]
+FIGURE_4 = experiments("fig4")
+FIGURE_6 = experiments("fig6")
+MEAN = FIGURE_4["VA"]["aggregator"]
+TRIMMED = FIGURE_4["CWTM"]["aggregator"]
 
 
 def plans(prepared: Prepared) -> list[RoundPlan]:
@@ -84,7 +86,8 @@ def test_a_trimmed_mean_that_trims_too_little_is_a_multiple_of_the_true_mean() -
 def test_nnm_without_redundancy_suppresses_large_gradients(seed: int) -> None:
     prepared = prepare(read_experiment(FIGURE_4["CWTM-NNM"] | {"seed": seed}))
     nnm, mark = PREAGGREGATORS.read({"kind": "nnm"}), 1e-3  # moves no neighbour
-    weights, times = np.zeros(N), np.zeros(N)
+    weights = np.zeros(N)
+    times = np.zeros(N)
 
     for plan in plans(prepared):
         mixed = nnm(np.hstack([sent(prepared, plan), mark * np.eye(N)]), context(20))
@@ -119,7 +122,8 @@ def test_thresholding_drops_half_of_the_large_honest_gradients(seed: int) -> Non
     tables = FIGURE_6["Com-TGN"]
     prepared = prepare(read_experiment(tables | {"seed": seed}))
     chosen, _ = largest(prepared)
-    dropped, held = 0, 0
+    dropped = 0
+    held = 0
 
     for plan in plans(prepared):
         norms = np.linalg.norm(sent(prepared, plan), axis=1)
