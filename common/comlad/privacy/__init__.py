@@ -1,4 +1,8 @@
-"""Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant."""
+"""Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant.
+
+Read `_mechanism.py` first: it has the Gaussian mechanism and its exact (ε, δ). `_settings.py` has
+the [privacy] table, and checks that a problem meets the mechanism's assumptions.
+"""
 
 from comlad.privacy._mechanism import NoisyGradients, epsilon_of, mu_of, noisy_gradients, with_noise
 from comlad.privacy._settings import (

@@ -23,7 +23,7 @@ from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import ClippingObjective, Objective
 from comlad.rng import Purpose, device_generator, restart
 
-M = TypeVar("M", bound=DeviceMethod)
+MethodT = TypeVar("MethodT", bound=DeviceMethod)
 # Computes the vectors v of the M devices of a batch: a new array of shape (M, Q).
 Mechanism = Callable[[Objective, TaskBatch], NDArray[Any]]
 
@@ -42,14 +42,24 @@ class NoisyGradients(LocalUpdate):
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         vectors = self.mechanism(self.objective, batch)
-        return [LocalGradient(batch.model, vector) for vector in vectors], [{}] * len(vectors)
+        gradients = [LocalGradient(batch.model, vector) for vector in vectors]
+        empty_states: list[StateVectors] = [{}] * len(vectors)
+        return gradients, empty_states
 
 
-def with_noise(method: M, mechanism: Mechanism, objective: Objective | None = None) -> M:
+def with_noise(
+    method: MethodT, mechanism: Mechanism, objective: Objective | None = None
+) -> MethodT:
     """The method with noisy gradients as its local update, optionally on a different objective."""
     local = method.local
-    common = objective or local.objective, local.coding, local.device_count, local.minibatches
-    return replace(method, local=NoisyGradients(*common, mechanism=mechanism))
+    noisy = NoisyGradients(
+        objective=objective or local.objective,
+        coding=local.coding,
+        device_count=local.device_count,
+        minibatches=local.minibatches,
+        mechanism=mechanism,
+    )
+    return replace(method, local=noisy)
 
 
 class SimulatedMechanism:
@@ -63,10 +73,14 @@ class SimulatedMechanism:
     def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
         noise = np.empty((len(batch.keys), len(batch.model)))
         for row, key in zip(noise, batch.keys, strict=True):
-            restart(self._generator, key, Purpose.PRIVACY, batch.round).standard_normal(out=row)
+            rng = restart(self._generator, key, Purpose.PRIVACY, batch.round)
+            rng.standard_normal(out=row)
         noise *= self._clip * self._sigma
-        clips = np.full(cast("ClippingObjective", objective).sizes.sum(), self._clip)
-        return noisy_gradients(objective, batch.model, batch.subsets[:, 0], clips, noise)
+
+        record_count = cast("ClippingObjective", objective).sizes.sum()
+        clips = np.full(record_count, self._clip)
+        subsets = batch.subsets[:, 0]
+        return noisy_gradients(objective, batch.model, subsets, clips=clips, noise=noise)
 
 
 @np.errstate(all="ignore")  # a non-finite gradient counts as 0
@@ -79,22 +93,29 @@ def noisy_gradients(
 ) -> NDArray[Any]:
     """Compute v for each of M subsets, in the objective's type, shape (M, Q).
 
-    `objective` is a `ClippingObjective`. `clips` has C for each of its records and 0 for an empty
-    one, shape (m,). `noise` is C σ ξ, shape (M, Q).
+    Args:
+        objective: A `ClippingObjective` with m records.
+        model: The model at which the gradients are computed, shape (Q,).
+        subsets: The subset of each device, shape (M,).
+        clips: The clipping norm C for each record, or 0 for an empty record, shape (m,).
+        noise: C σ ξ, shape (M, Q).
     """
     clipping = cast("ClippingObjective", objective)
     vectors = clipping.clipped_gradients(model, subsets, clips) + noise
     vectors *= clipping.scales[subsets, None]
+
     # Added after the noise: the server can make this term so large that the noise would be rounded
     # away, while the records would still decide the direction of rounding.
-    if (regularizer := getattr(objective, "regularizer_gradient", None)) is not None:
-        vectors += regularizer(model)
+    regularizer_gradient = getattr(objective, "regularizer_gradient", None)
+    if regularizer_gradient is not None:
+        vectors += regularizer_gradient(model)
     return vectors.astype(objective.dtype, copy=False)
 
 
 def mu_of(epsilon: float, delta: float) -> float:
     """The largest µ that is (ε, δ)-private, for ε ≤ `MAX_EPSILON` and δ ≥ `MIN_DELTA`."""
-    return _bisect(lambda mu: _delta(mu, epsilon) <= delta, _MAX_MU)[0]
+    low, _ = _bisect(lambda mu: _delta(mu, epsilon) <= delta, high=_MAX_MU)
+    return low
 
 
 def epsilon_of(mu: float, delta: float) -> float:
@@ -103,13 +124,16 @@ def epsilon_of(mu: float, delta: float) -> float:
         return 0.0
     if _delta(mu, _MAX_EXPONENT) > delta:
         return math.inf
-    return _bisect(lambda epsilon: _delta(mu, epsilon) > delta, _MAX_EXPONENT)[1]
+    _, high = _bisect(lambda epsilon: _delta(mu, epsilon) > delta, high=_MAX_EXPONENT)
+    return high
 
 
 def _delta(mu: float, epsilon: float) -> float:
     """Φ(−ε/µ + µ/2) − e^ε Φ(−ε/µ − µ/2): Balle and Wang, ICML 2018, Theorem 8."""
-    first, second = (math.erfc((epsilon / mu + half) / math.sqrt(2)) for half in (-mu / 2, mu / 2))
-    return (first - math.exp(epsilon) * second) / 2
+    # Φ(−x) = erfc(x/√2) / 2
+    first_term = math.erfc((epsilon / mu - mu / 2) / math.sqrt(2))
+    second_term = math.erfc((epsilon / mu + mu / 2) / math.sqrt(2))
+    return (first_term - math.exp(epsilon) * second_term) / 2
 
 
 def _bisect(holds: Callable[[float], bool], high: float) -> tuple[float, float]:
@@ -118,5 +142,8 @@ def _bisect(holds: Callable[[float], bool], high: float) -> tuple[float, float]:
     # Stop before full precision, because erfc rounds differently on different hosts.
     while high - low > 1e-10 * high:
         middle = (low + high) / 2
-        low, high = (middle, high) if holds(middle) else (low, middle)
+        if holds(middle):
+            low = middle
+        else:
+            high = middle
     return low, high

@@ -21,13 +21,23 @@ Mode = Literal["protected", "simulated"]
 
 # Problems that encode each record independently and clip per-sample gradients.
 PRIVATE_PROBLEMS = (
-    *("least-squares", "linear-regression", "logistic-regression", "ridge-regression"),
-    *("softmax-regression", "torch"),
+    "least-squares",
+    "linear-regression",
+    "logistic-regression",
+    "ridge-regression",
+    "softmax-regression",
+    "torch",
 )
 # Estimators that use one gradient per round, at the server's model.
 PRIVATE_ESTIMATORS = (
-    *("byz-dm21", "diana", "ef14", "ef21", "ef21-sgdm"),
-    *("momentum", "plain", "rosdhb"),
+    "byz-dm21",
+    "diana",
+    "ef14",
+    "ef21",
+    "ef21-sgdm",
+    "momentum",
+    "plain",
+    "rosdhb",
 )
 
 SIMULATED = "SIMULATED: the noise is derived from the seed and protects nobody"
@@ -37,6 +47,7 @@ NO_REPORTS = (
 )
 # Ponomareva et al., arXiv 2303.00654, on choosing ε.
 _WEAK_EPSILON = 10
+_SUMMARY_WIDTH = 88  # in characters
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +78,7 @@ class Privacy:
         return self.mode == "protected"
 
     def resolved(self, default: Mode) -> "Privacy":
+        """The table with `default` as its mode, unless it sets one."""
         return replace(self, mode=self.mode or default)
 
     def sigma(self, rounds: int) -> float:
@@ -74,6 +86,7 @@ class Privacy:
         return math.sqrt(rounds) / mu_of(self.epsilon, self.delta)
 
     def simulated(self, rounds: int) -> SimulatedMechanism:
+        """The mechanism with seeded noise that spends ε over this number of rounds."""
         return SimulatedMechanism(self.clip, self.sigma(rounds))
 
     def guarantee(self, rounds: int, sent: int = 0) -> dict[str, Any]:
@@ -84,8 +97,10 @@ class Privacy:
         sigma = self.sigma(rounds)
         spent: dict[str, Any] = {"epsilon": self.epsilon, "rounds": rounds}
         if sent > rounds:
-            epsilon = np.ceil(1e4 * epsilon_of(sent**0.5 / sigma, self.delta)) / 1e4
+            mu = sent**0.5 / sigma
+            epsilon = np.ceil(1e4 * epsilon_of(mu, self.delta)) / 1e4  # rounded up to 4 decimals
             spent = {"epsilon": float(epsilon), "rounds": sent, "planned": spent}
+
         everybody = "the server, other devices, readers of the model"
         return {
             "mode": self.mode,
@@ -125,27 +140,30 @@ class Privacy:
     def check_objective(self, problem: Problem, objective: Objective) -> None:
         """Raise ConfigError unless the objective clips per-sample gradients."""
         kind = PROBLEMS.kind_of(problem)
-        clips = isinstance(objective, ClippingObjective)
-        if isinstance(objective, ClippingObjective) and kind not in PRIVATE_PROBLEMS:
-            # An inherited method cannot know whether a subclass mixes records, e.g. by scaling.
-            is_own = not objective.clipped_gradients.__module__.startswith("comlad.")
-            clips = is_own and not replaces_only(type(objective), "gradients", "clipped_gradients")
-        if not clips:
+        if not _clips_each_record(objective, kind):
             message = (
                 f"[privacy] requires per-sample gradient clipping, which problem {kind!r} lacks; "
                 "give its objective sizes, scales and its own clipped_gradients method"
             )
             raise ConfigError(message, key="problem.kind", code="conflict")
+
+        # A call without subsets lets the objective raise its own errors before the run starts.
         clipping = cast("ClippingObjective", objective)
         model = np.zeros(objective.dimension)
-        clipping.clipped_gradients(model, np.zeros(0, np.intp), np.zeros(clipping.sizes.sum()))
+        no_subsets = np.zeros(0, np.intp)
+        clips = np.zeros(clipping.sizes.sum())
+        clipping.clipped_gradients(model, no_subsets, clips)
 
     def check_simulated(self) -> None:
         """Raise ConfigError if the run is protected; for programs that can only simulate noise."""
-        hint = "protected runs require comlad-server and comlad-device --ledger"
-        requirement = 'must be "simulated" for this command'
-        key = "[privacy] mode"
-        require(not self.is_protected, key, self.mode, requirement, hint, code="conflict")
+        require(
+            not self.is_protected,
+            "[privacy] mode",
+            self.mode,
+            'must be "simulated" for this command',
+            hint="protected runs require comlad-server and comlad-device --ledger",
+            code="conflict",
+        )
 
     def warnings(self) -> list[str]:
         if self.epsilon <= _WEAK_EPSILON:
@@ -155,46 +173,75 @@ class Privacy:
     def describe(
         self, rounds: int, dimension: int, devices: int, records: Sequence[int], spent: str = ""
     ) -> list[str]:
-        """The lines to print before a run: the guarantee, `spent`, and the expected cost.
+        """The lines to print before a run: the guarantee, and the expected cost of the noise.
 
-        `devices` is the number of vectors in a round. `records` has the known record counts; the
-        other devices are assumed to be similar.
+        Args:
+            rounds: T, the number of rounds.
+            dimension: Q, the number of model parameters.
+            devices: The number of vectors in a round.
+            records: The known record counts; the other devices are assumed to be similar.
+            spent: Text to append to the guarantee, about the budget that is already spent.
         """
-        each = f"each of {sum(records):,} records" if records else "each record"
+        subject = f"each of {sum(records):,} records" if records else "each record"
         guarantee = (
-            f"epsilon = {self.epsilon:g}, delta = {self.delta:g} for {each} after {rounds} rounds"
-            f"{spent}. A record is one row, so a person with several rows has less protection"
+            f"epsilon = {self.epsilon:g}, delta = {self.delta:g} for {subject} "
+            f"after {rounds} rounds{spent}. "
+            "A record is one row, so a person with several rows has less protection"
         )
-        ratio = self.sigma(rounds) * math.sqrt(dimension / devices)
+
+        # The norm of the averaged noise in units of the clipping norm, with one record per device.
+        noise = self.sigma(rounds) * math.sqrt(dimension / devices)
         if records:
-            ratio *= math.sqrt(sum(m**-2 for m in records) / len(records))
-            cost = f"{ratio:.2f} times the clipping norm: expect {_expected_loss(ratio)}"
+            mean_inverse_square = sum(count**-2 for count in records) / len(records)
+            noise *= math.sqrt(mean_inverse_square)
+            cost = f"{noise:.2f} times the clipping norm: expect {_expected_loss(noise)}"
         else:
-            cost = f"as large as the clipping norm at {ratio:,.0f} records per device; use more"
+            cost = f"as large as the clipping norm at {noise:,.0f} records per device; use more"
+
         lines = [guarantee, f"the noise in the average is {cost}"]
-        return lines if self.is_protected else [*lines, SIMULATED]
+        if not self.is_protected:
+            lines.append(SIMULATED)
+        return lines
+
+
+def _clips_each_record(objective: Objective, kind: str) -> bool:
+    if not isinstance(objective, ClippingObjective):
+        return False
+    if kind in PRIVATE_PROBLEMS:
+        return True
+    # An inherited method cannot know whether a subclass mixes records, e.g. by scaling.
+    is_inherited = objective.clipped_gradients.__module__.startswith("comlad.")
+    if is_inherited:
+        return False
+    return not replaces_only(type(objective), "gradients", "clipped_gradients")
 
 
 def check_guarantee(
     epsilon: float, delta: float, keys: tuple[str, str] = ("epsilon", "delta")
 ) -> None:
     """Raise ConfigError with one of the keys unless ε and δ are in range."""
-    right = f"must be above 0 and at most {MAX_EPSILON:g}"
-    require(0 < epsilon <= MAX_EPSILON, keys[0], epsilon, right)
-    require(MIN_DELTA <= delta < 1, keys[1], delta, f"must be at least {MIN_DELTA:g} and below 1")
+    epsilon_key, delta_key = keys
+    epsilon_range = f"must be above 0 and at most {MAX_EPSILON:g}"
+    require(0 < epsilon <= MAX_EPSILON, epsilon_key, epsilon, epsilon_range)
+    delta_range = f"must be at least {MIN_DELTA:g} and below 1"
+    require(MIN_DELTA <= delta < 1, delta_key, delta, delta_range)
 
 
 def check_delta(delta: float, records: Sequence[int], key: str = "[privacy] delta") -> None:
     """Raise ConfigError unless δ < 1/m for devices with these numbers of records."""
-    most = max(records, default=1)
+    max_records = max(records, default=1)
+    requirement = f"must be below 1/{max_records} for {max_records} records"
     hint = "a larger delta would allow publishing a whole record"
-    require(delta < 1 / most, key, delta, f"must be below 1/{most} for {most} records", hint)
+    require(delta < 1 / max_records, key, delta, requirement, hint=hint)
 
 
-def _expected_loss(ratio: float) -> str:
-    if ratio > 1:
+def _expected_loss(noise: float) -> str:
+    """Describe the loss of accuracy for a noise norm in units of the clipping norm."""
+    if noise > 1:
         return "a large loss or no useful model; try fewer rounds, more records or a smaller model"
-    return "a small loss of accuracy" if ratio <= 0.6 else "to lose several points of accuracy"
+    if noise > 0.6:
+        return "to lose several points of accuracy"
+    return "a small loss of accuracy"
 
 
 def describe_guarantee(guarantee: Mapping[str, Any]) -> list[str]:
@@ -204,7 +251,11 @@ def describe_guarantee(guarantee: Mapping[str, Any]) -> list[str]:
     if "planned" in guarantee:
         plan = "{epsilon:g} over {rounds} rounds".format(**guarantee["planned"])
         lines.append(f"an upper bound, because rounds were resent; the plan was {plan}")
-    if guarantee["mode"] != "protected":
-        return [*lines, SIMULATED]
-    limits = wrap(f"not covered: {'; '.join(guarantee['not_covered'])}", 88)
-    return [*lines, f"against {guarantee['against']}", *limits]
+
+    if guarantee["mode"] == "protected":
+        lines.append(f"against {guarantee['against']}")
+        not_covered = "; ".join(guarantee["not_covered"])
+        lines.extend(wrap(f"not covered: {not_covered}", _SUMMARY_WIDTH))
+    else:
+        lines.append(SIMULATED)
+    return lines
