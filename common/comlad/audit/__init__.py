@@ -10,7 +10,8 @@ The `Auditor` is a round hook. After each round, the driver completes its pendin
 Two more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the model,
 and `Reassignment` gives the subsets of silent and banned devices to the others.
 
-The idea of audits is due to Gupta and Vaidya, arXiv 1912.09528. See docs/guides/audits.md.
+Read `_auditor.py` first, then `_verifier.py`. The idea of audits is due to Gupta and Vaidya,
+arXiv 1912.09528. See docs/guides/audits.md.
 """
 
 from comlad.audit._auditor import Auditor, RoundAudit, StateRequest

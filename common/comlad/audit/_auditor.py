@@ -42,15 +42,15 @@ class RoundAudit:
     plan: RoundPlan
     sent: Mapping[int, SentReply]  # all replies, by device id
     pending: list[Case]  # the replies that were drawn, and have no verdict yet
-    scale: float
+    scale: float  # S, as in `Verdict`
 
     def __post_init__(self) -> None:
         self.verdicts: dict[int, tuple[Case, Verdict]] = {}  # by device id
-        self.unanswered: list[int] = []
-        # By device id: a search for its first wrong earlier reply, and the round that it found.
+        self.unanswered: list[int] = []  # the devices whose state upload failed
+        # By device id, a search that returns the round of the device's first wrong earlier reply.
         self.lookbacks: dict[int, Callable[[], int | None]] = {}
-        self.first_wrong: dict[int, int] = {}
-        self.state_bytes = 0
+        self.first_wrong: dict[int, int] = {}  # the results of the searches that found one
+        self.state_bytes = 0  # the total size of the uploaded states
         self.record: AuditRecord | None = None
 
     @property
@@ -59,50 +59,80 @@ class RoundAudit:
 
     def wanted(self) -> list[StateRequest]:
         """The states that the next call of `compute` needs."""
-        requests = map(_request, self.pending)
+        requests = [_next_request(case) for case in self.pending]
         return [request for request in requests if request.digest not in (b"", EMPTY_DIGEST)]
 
     def compute(self, states: Mapping[int, StateVectors | None]) -> None:
-        """Verify the replies, given the `wanted` states by device id. This may run in a thread.
+        """Run the lookbacks and verify the pending replies. This may run in a thread.
 
-        A state is None if its upload failed. The audit of a device that has no entry is dropped.
+        A reply stays pending if its audit also needs the device's state after the round.
+
+        Args:
+            states: The `wanted` states by device id. A state is None if its upload failed. If a
+                device has no entry, its audit is dropped.
         """
         cases = self.pending
         self.pending = []
+
         for device in sorted(self.lookbacks):
-            if (round := self.lookbacks.pop(device)()) is not None:
-                self.first_wrong[device] = round
+            search = self.lookbacks.pop(device)
+            wrong_round = search()
+            if wrong_round is not None:
+                self.first_wrong[device] = wrong_round
+
         for case in cases:
-            device, digest = _request(case)
-            opened = case
-            if digest:
-                if (state := {} if digest == EMPTY_DIGEST else states.get(device)) is None:
-                    self.unanswered += [device] if device in states else []
-                    continue
-                self.state_bytes += sum(vector.nbytes for vector in state.values())
-                is_first = case.before is None
-                opened = replace(case, before=state) if is_first else replace(case, after=state)
-            verdict = self.verifier.verify(opened, self.scale)
-            self.scale = verdict.scale
-            if verdict.needs_after:
-                self.pending.append(opened)
+            self._verify(case, states)
+
+    def _verify(self, case: Case, states: Mapping[int, StateVectors | None]) -> None:
+        device, digest = _next_request(case)
+        if digest:
+            state = {} if digest == EMPTY_DIGEST else states.get(device)
+            if state is None:
+                if device in states:
+                    self.unanswered.append(device)
+                return
+            self.state_bytes += sum(vector.nbytes for vector in state.values())
+            if case.before is None:
+                case = replace(case, before=state)
             else:
-                self.verdicts[device] = opened, verdict
+                case = replace(case, after=state)
+
+        verdict = self.verifier.verify(case, self.scale)
+        self.scale = verdict.scale
+        if verdict.needs_after:
+            self.pending.append(case)
+        else:
+            self.verdicts[device] = case, verdict
 
     def digests(self) -> tuple[str, tuple[str, ...]]:
         """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
-        sent = self.sent
-        devices = range(len(self.plan.tasks))
-        replies = tuple([sent[device].digest() if device in sent else "" for device in devices])
-        return array_digest(self.plan.model).hex(), replies
+        reply_digests = [""] * len(self.plan.tasks)
+        for device, reply in self.sent.items():
+            reply_digests[device] = reply.digest()
+        return array_digest(self.plan.model).hex(), tuple(reply_digests)
 
 
-def _request(case: Case) -> StateRequest:
-    return StateRequest(case.device, case.sent.before if case.before is None else case.sent.after)
+def _next_request(case: Case) -> StateRequest:
+    """Request the state before the reply first, and the state after it second."""
+    digest = case.sent.before if case.before is None else case.sent.after
+    return StateRequest(case.device, digest)
 
 
 class Auditor(RoundHook):
-    """Audits the rounds of a run; raises ConfigError if its replies cannot be recomputed."""
+    """The round hook that draws replies for auditing, and bans the devices that fail.
+
+    Args:
+        settings: The resolved [audit] table.
+        method: The method whose replies are recomputed.
+        roster: The run's roster, in which the auditor bans and evicts devices.
+        rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
+            failed audit near the end extends the run.
+        start: The server's state before the first round of this process.
+        saved: The result of `state` in a checkpoint; None for a new run.
+
+    Raises:
+        ConfigError: The replies of the method cannot be recomputed reliably.
+    """
 
     name = "audit"
     replies: RawReplies  # of the open round
@@ -121,138 +151,212 @@ class Auditor(RoundHook):
         self.settings = settings
         self.method = method
         self.rounds = rounds
-        self.planned_rounds = rounds  # T; a late failed audit extends `rounds` beyond it
+        self.planned_rounds = rounds
         self.roster = roster
         self.discarded = start.discarded
-        self.heterogeneous = {*(settings.heterogeneous or ())}  # a server adds to this set
+        self.heterogeneous = set(settings.heterogeneous or ())  # a server adds to this set
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
+
         key = run_generator(method.seed, RandomStream.AUDIT).bytes(16)
         seeded = device_generator(key, Purpose.SAMPLING, 0)
         # Returns the generator for a round's draw. A server replaces it with a secret one.
         self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
         self.forced: Collection[int] | None = None  # replaces the draw when a run is replayed
-        values, arrays = saved or ({"scale": self.verifier.first_scale(start)}, {})
-        self.scale: float = values["scale"]  # as in `Verdict`
+
+        if saved is None:
+            saved = HookState({"scale": self.verifier.first_scale(start)}, {})
+        self.scale: float = saved.values["scale"]  # S, as in `Verdict`
         # The S to which a rollback returns once the audit of its round is concluded. Otherwise a
         # discarded model with huge gradients would widen the tolerance for good.
         self.restored_scale: float | None = None
-        self.heterogeneous.update(values.get("heterogeneous", ()))
-        # By id of a device with a finding, the rounds of its last `forgive` passed audits.
-        self._passed = {int(i): list[int](each) for i, each in values.get("passed", {}).items()}
+
         # By device id, the digest of its private state after its last accepted reply, followed by
         # the digest of the replacement if it has lost that state since.
-        self.committed: Mapping[int, tuple[bytes, ...]] = {
-            int(device): tuple(map(bytes.fromhex, digests))
-            for device, digests in values.get("committed", {}).items()
-        }
-        # The last step's model as sent, for estimators whose only state is that model.
-        self._last_model: Vector | None = arrays.get("last_model")
-        self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
-        for device, (own, names) in values.get("unaudited", {}).items():
-            own_arrays = {name: arrays[f"{device}/{name}"] for name in names}
-            self._unaudited[int(device)] = Case.join(int(device), own, own_arrays)
+        self.committed: Mapping[int, tuple[bytes, ...]] = {}
         self.findings: list[Finding] = []
-        self.add(Finding(*finding) for finding in values.get("findings", ()))
-        self._recorded = len(self.findings)
+        # By id of a device with a finding, the rounds of its last `forgive` passed audits.
+        self._passed: dict[int, list[int]] = {}
+        # The last step's model as sent, for estimators whose only state is that model.
+        self._last_model: Vector | None = None
+        self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
+        self._restore(saved)
+        self._recorded_count = len(self.findings)  # the findings that are already in a record
+
+    def _restore(self, saved: HookState) -> None:
+        values, arrays = saved
+        self.heterogeneous.update(values.get("heterogeneous", ()))
+        self._last_model = arrays.get("last_model")
+
+        for device, passed_rounds in values.get("passed", {}).items():
+            self._passed[int(device)] = list(passed_rounds)
+
+        committed = {}
+        for device, digests in values.get("committed", {}).items():
+            committed[int(device)] = tuple(bytes.fromhex(digest) for digest in digests)
+        self.committed = committed
+
+        for device, (case_values, array_names) in values.get("unaudited", {}).items():
+            case_arrays = {name: arrays[f"{device}/{name}"] for name in array_names}
+            self._unaudited[int(device)] = Case.join(int(device), case_values, case_arrays)
+
+        self.add(Finding(*fields) for fields in values.get("findings", ()))
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         if plan.sent is not None:  # a device with a corrupted model would look Byzantine
             plan = replace(plan, checksum=model_checksum(plan.model))
-        committed = self.committed if self.has_commitments else None
-        estimator = self.method.estimator
-        self.replies = RawReplies(estimator, plan, cohort, state.estimator_states, committed)
+        self.replies = RawReplies(
+            estimator=self.method.estimator,
+            plan=plan,
+            cohort=cohort,
+            states=state.estimator_states,
+            committed=self.committed if self.has_commitments else None,
+        )
         return plan
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         return self.replies.add(device, values, indices)
 
     def closing(self) -> bool:
+        """Start the round's draw; return True if it needs the distances from the aggregate."""
         round = self.replies.plan.round
         settings = self.settings
         alert_start = self.findings[-1].round + 1 if self.findings else 0
         if settings.alert and round < alert_start + settings.alert:
             settings = replace(settings, per_round=max(settings.per_round or 0, 1))
-        self._draw = Draw(settings, self.rounds - round - 1, self.generator(round))
+
+        rounds_left = self.rounds - round - 1
+        self._draw = Draw(settings, rounds_left, self.generator(round))
         return self._draw.needs_distances
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        replies = self.replies
+        """Draw the replies to audit, and prepare their `audit`."""
+        plan = self.replies.plan
         sent = self.replies.sent
         self.discarded = state.discarded
-        cached = state.cache.updates if replies.plan.max_staleness else {}
-        known = {i: case for i, case in self._unaudited.items() if i in cached}
-        known |= {i: self.case(i, sent[i]) for i in sent if i in cached}
-        candidates = sent.keys() | known.keys()
-        drawn = self._draw.devices(candidates, distances) if self.forced is None else self.forced
-        cases = [known.get(i) or self.case(i, sent[i]) for i in drawn if i in candidates]
-        self._unaudited = {i: known[i] for i in known.keys() - set(drawn)}
-        if replies.plan.last_accepted is not None:
-            self._follow_states(sent, state)
-        self.audit = RoundAudit(self.verifier, replies.plan, sent, cases, self.scale)
+
+        cached = state.cache.updates if plan.max_staleness else {}
+        unaudited = {device: case for device, case in self._unaudited.items() if device in cached}
+        for device, reply in sent.items():
+            if device in cached:
+                unaudited[device] = self.case(device, reply)
+
+        candidates = sent.keys() | unaudited.keys()
+        drawn = self.forced
+        if drawn is None:
+            drawn = self._draw.devices(candidates, distances)
+
+        cases = []
+        for device in drawn:
+            if device in unaudited:
+                cases.append(unaudited[device])
+            elif device in sent:
+                cases.append(self.case(device, sent[device]))
+        not_drawn = unaudited.keys() - set(drawn)
+        self._unaudited = {device: unaudited[device] for device in not_drawn}
+
+        if plan.last_accepted is not None:
+            self._update_commitments(sent, state)
+        self.audit = RoundAudit(
+            verifier=self.verifier, plan=plan, sent=sent, pending=cases, scale=self.scale
+        )
 
     def record(self) -> Mapping[str, Any]:
         return {"audit": self.audit.record}
 
     def state(self) -> HookState:
-        committed = {str(i): [*map(bytes.hex, each)] for i, each in self.committed.items()}
-        values = {"scale": self.scale, "findings": [*self.findings], "committed": committed}
-        values["heterogeneous"] = sorted(self.heterogeneous)
-        values["passed"] = {str(i): each for i, each in self._passed.items()}
-        arrays = {} if self._last_model is None else {"last_model": self._last_model}
+        committed = {}
+        for device, digests in self.committed.items():
+            committed[str(device)] = [digest.hex() for digest in digests]
+
+        arrays = {}
+        if self._last_model is not None:
+            arrays["last_model"] = self._last_model
+
         unaudited = {}
         for device, case in self._unaudited.items():
-            own, own_arrays = case.split(self.method.coding)
-            unaudited[str(device)] = own, [*own_arrays]
-            arrays |= {f"{device}/{name}": array for name, array in own_arrays.items()}
-        return HookState({**values, "unaudited": unaudited}, arrays)
+            case_values, case_arrays = case.split(self.method.coding)
+            unaudited[str(device)] = case_values, list(case_arrays)
+            for name, array in case_arrays.items():
+                arrays[f"{device}/{name}"] = array
+
+        values = {
+            "scale": self.scale,
+            "findings": list(self.findings),
+            "committed": committed,
+            "heterogeneous": sorted(self.heterogeneous),
+            "passed": {str(device): rounds for device, rounds in self._passed.items()},
+            "unaudited": unaudited,
+        }
+        return HookState(values, arrays)
 
     def conclude(self, shared_certificates: Mapping[int, Collection[int]] | None = None) -> None:
         """Add the findings of the completed `audit`, and set its record.
 
-        `shared_certificates` maps a device to all devices that would be banned with it.
+        Args:
+            shared_certificates: For each device, all devices that would be banned with it.
         """
         audit = self.audit
-        round = self.audit.plan.round
         self.scale = audit.scale if self.restored_scale is None else self.restored_scale
         self.restored_scale = None
+
+        self._add_findings_of(audit)
+        for finding in self.findings[self._recorded_count :]:
+            if finding.out and shared_certificates:
+                self.ban_with(finding, shared_certificates.get(finding.device, ()))
+
+        new_findings = tuple(self.findings[self._recorded_count :])
+        self._recorded_count = len(self.findings)
+        audited = tuple(sorted(audit.verdicts))
+        model_digest, reply_digests = audit.digests()
+        audit.record = AuditRecord(
+            audited=audited,
+            findings=new_findings,
+            state_bytes=audit.state_bytes,
+            model_sha256=model_digest,
+            replies_sha256=reply_digests,
+        )
+
+    def _add_findings_of(self, audit: RoundAudit) -> None:
+        round = audit.plan.round
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
-                self._strike(device, round, "wrong", verdict.reason)
+                self._strike(device, round, kind="wrong", reason=verdict.reason)
             elif any(finding.device == device for finding in self.findings):
                 passed = [*self._passed.get(device, ()), round]
                 self._passed[device] = passed[-self.settings.forgive :]
-        for device, first in audit.first_wrong.items():
+
+        for device, wrong_round in audit.first_wrong.items():
             if device not in self.roster.banned:
-                reason = f"its reply in round {first} was wrong, or followed from a forged state"
-                self.add([Finding(device, round, "earlier", reason)])
+                reason = (
+                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+                )
+                self.add([Finding(device, round, kind="earlier", reason=reason)])
+
         for device in audit.unanswered:
-            self._strike(device, round, "unanswered", "it did not send its estimator state")
-        for finding in self.findings[self._recorded :]:
-            if finding.out and shared_certificates:
-                self.ban_with(finding, shared_certificates.get(finding.device, ()))
-        new = tuple(self.findings[self._recorded :])
-        self._recorded = len(self.findings)
-        audited = tuple(sorted(audit.verdicts))
-        audit.record = AuditRecord(audited, new, audit.state_bytes, *audit.digests())
+            self._strike(
+                device, round, kind="unanswered", reason="it did not send its estimator state"
+            )
 
     def add(self, findings: Iterable[Finding]) -> None:
         """Apply findings, which may come from a recorded run. New ones enter the next record."""
         for finding in findings:
             if finding not in self.findings:
                 self.findings.append(finding)
+
+            next_round = finding.round + 1
             if finding.out:
-                self.roster.ban(finding.device, finding.description, finding.round + 1)
-            self.roster.evict(finding.device, finding.round + 1)
-            # Extend the run after a warning too; otherwise a device could attack late and withhold
-            # its state.
-            self.rounds = max(self.rounds, finding.round + 1 + self.settings.added_rounds)
+                self.roster.ban(finding.device, finding.description, next_round)
+            self.roster.evict(finding.device, next_round)
+            # Extend the run after a warning too; otherwise a device could attack near the end and
+            # withhold its state.
+            self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
         """Ban the devices that share the certificate of a banned device."""
         reason = f"it has the same certificate as device {finding.device}"
         others = [device for device in devices if device not in self.roster.banned]
-        self.add(Finding(device, finding.round, "key", reason) for device in others)
+        self.add(Finding(device, finding.round, kind="key", reason=reason) for device in others)
 
     def restart(self, findings: Iterable[Finding]) -> None:
         """Add a server's findings from before its restart, which may postdate its checkpoint."""
@@ -263,48 +367,63 @@ class Auditor(RoundHook):
     def case(self, device: int, sent: SentReply) -> Case:
         """A reply in the open round, together with the server's knowledge of the device's state."""
         replies = self.replies
-        assignment = self.replies.plan_of(device).assignment_for([device])
-        steps = [replies.cohort.steps.get(device, 0)]
-        most = self.method.local.settings.steps
-        replicated = self.method.estimator.replicated if replies.has_state(device) else ()
-        known = {name: replies.states[device][name] for name in replicated}
-        case = Case(device, assignment.with_steps(steps, most), sent, known)
-        if self._last_model is None or not replies.has_state(device):
+        assignment = replies.plan_of(device).assignment_for([device])
+        steps = replies.cohort.steps.get(device, 0)
+        assignment = assignment.with_steps([steps], self.method.local.settings.steps)
+        case = Case(device, assignment, sent, known={})
+        if not replies.has_state(device):
             return case
+
+        replicated = self.method.estimator.replicated
+        case = replace(case, known={name: replies.states[device][name] for name in replicated})
+        if self._last_model is None:
+            return case
+
         # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.
-        if device in replies.cohort.recovered or EMPTY_DIGEST in self.committed.get(device, ()):
+        was_recovered = device in replies.cohort.recovered
+        may_lack_model = was_recovered or EMPTY_DIGEST in self.committed.get(device, ())
+        if may_lack_model:
             with suppress(MessageError):
-                if not self.verifier.read(case).values.any():
+                payload = self.verifier.read(case)
+                if not payload.values.any():
                     return case
         return replace(case, known={LAST_MODEL: self._last_model})
 
     def _strike(
         self, device: int, round: int, kind: Literal["wrong", "unanswered"], reason: str
     ) -> None:
+        """Add a finding, which bans the device if it reaches the limit for this kind of strike."""
         earlier = [finding for finding in self.findings if finding.device == device]
         if any(finding.round == round for finding in earlier):  # the round is being repeated
             return
-        # Passed audits clear a strike, not time: a rarely drawn device could withhold forever.
+
+        # Strikes do not expire with time, because a rarely drawn device could then withhold its
+        # state forever. Only passed audits clear them.
         passed = self._passed.get(device, [])
         if kind == "unanswered" and len(passed) == self.settings.forgive:
             # Strikes that have extended the run stay, or a device could extend it forever.
             closing_start = self.planned_rounds + self.discarded - self.settings.closing
-            cleared = min(passed[0], closing_start - 1)
-            earlier = [finding for finding in earlier if finding.round > cleared]
-        count = 1 + sum(finding.kind == kind for finding in earlier)
-        limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
-        reason += f" ({count} of {limit} times)" if limit > 1 else ""
-        self.add([Finding(device, round, kind, reason, count >= limit)])
+            last_cleared_round = min(passed[0], closing_start - 1)
+            earlier = [finding for finding in earlier if finding.round > last_cleared_round]
 
-    def _follow_states(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
-        """Note the state from which each device must continue."""
+        count = 1 + sum(1 for finding in earlier if finding.kind == kind)
+        limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
+        if limit > 1:
+            reason += f" ({count} of {limit} times)"
+        self.add([Finding(device, round, kind=kind, reason=reason, out=count >= limit)])
+
+    def _update_commitments(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
+        """Record the states from which each device may continue."""
         replies = self.replies
         committed = dict(self.committed)
-        for device in filter(replies.has_state, replies.cohort.recovered):
-            recovered = state_digest(replies.recovered_state(device))
-            committed[device] = *committed.get(device, ())[:1], recovered
+        for device in replies.recovered_devices():
+            last_committed = committed.get(device, ())[:1]
+            replacement = state_digest(replies.recovered_state(device))
+            committed[device] = (*last_committed, replacement)
+
         for device, accepted in state.last_accepted.items():
-            if accepted.next_round == state.round:
+            was_just_accepted = accepted.next_round == state.round
+            if was_just_accepted:
                 committed[device] = (sent[device].after,)
                 if self.method.estimator.uses_last_model and not self.has_commitments:
                     self._last_model = replies.plan.model

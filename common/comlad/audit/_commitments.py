@@ -32,11 +32,10 @@ from comlad.rounds import (
     array_digest,
 )
 
-EMPTY_DIGEST = sha256().digest()
+EMPTY_DIGEST = sha256().digest()  # the digest of a state without vectors
+DIGEST_BYTES = len(EMPTY_DIGEST)
 # The states before and after two replies. The audit of a round ends before the next round closes.
 _KEPT_STATES = 4
-
-_STATES = ("known", "before", "after")
 
 
 class SentReply(NamedTuple):
@@ -54,13 +53,18 @@ class SentReply(NamedTuple):
         return digest.hexdigest()
 
     def to_arrays(self, prefix: str) -> Arrays:
-        """The bytes as arrays, whose names start with `prefix`."""
-        parts = {name: data for name, data in self._asdict().items() if data or name == "values"}
-        return {f"{prefix}/{name}": np.frombuffer(data, np.uint8) for name, data in parts.items()}
+        """The bytes as uint8 arrays named `prefix`/FIELD. Only `values` is included if empty."""
+        arrays = {}
+        for name, data in self._asdict().items():
+            if data or name == "values":
+                arrays[f"{prefix}/{name}"] = np.frombuffer(data, np.uint8)
+        return arrays
 
     @classmethod
     def from_arrays(cls, arrays: Arrays, prefix: str) -> "SentReply":
-        return cls(*(bytes(arrays.get(f"{prefix}/{name}", b"")) for name in cls._fields))
+        """The inverse of `to_arrays`."""
+        fields = {name: bytes(arrays.get(f"{prefix}/{name}", b"")) for name in cls._fields}
+        return cls(**fields)
 
 
 @dataclass(eq=False)
@@ -77,38 +81,55 @@ class RawReplies:
     @property
     def sent(self) -> dict[int, SentReply]:
         """The replies of all devices that are not excluded."""
-        return {i: reply for i, reply in self._sent.items() if i not in self.cohort.excluded}
+        excluded = self.cohort.excluded
+        return {device: reply for device, reply in self._sent.items() if device not in excluded}
 
     def add(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        """Keep a reply, as `RoundHook.received`; its commitment must continue a known state."""
+        """Keep a reply, and return its index bytes without the commitment at their end.
+
+        Raises:
+            MessageError: The commitment is too short, or does not start from a known state.
+        """
         if self.committed is None:
             self._sent[device] = SentReply(values, indices)
             return indices
-        indices, data = indices[:-COMMITMENT_BYTES], indices[-COMMITMENT_BYTES:]
-        if len(data) < COMMITMENT_BYTES:
-            reason = f"the state commitment has {len(data)} bytes instead of {COMMITMENT_BYTES}"
+
+        commitment = indices[-COMMITMENT_BYTES:]
+        if len(commitment) < COMMITMENT_BYTES:
+            reason = (
+                f"the state commitment has {len(commitment)} bytes instead of {COMMITMENT_BYTES}"
+            )
             raise MessageError(reason, key="indices", code="wrong-size")
-        before = data[: len(EMPTY_DIGEST)]
-        after = data[len(EMPTY_DIGEST) :]
+        before = commitment[:DIGEST_BYTES]
+        after = commitment[DIGEST_BYTES:]
+
+        allowed_digests = self.committed.get(device, ())
         if not self.has_state(device):
             is_known = before == EMPTY_DIGEST
-        elif device in self.cohort.recovered and before not in self.committed.get(device, ()):
+        elif device in self.cohort.recovered and before not in allowed_digests:
             is_known = before == state_digest(self.recovered_state(device))
         else:
-            is_known = before in self.committed.get(device, ())
-        if not is_known:  # no proof of an attack: a restart of both ends can cause it
+            is_known = before in allowed_digests
+        if not is_known:  # not proof of an attack: a restart of both ends can cause it
             reason = "the reply does not start from the state that the device committed to"
             raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
-        self._sent[device] = SentReply(values, indices, before, after)
-        return indices
+
+        index_bytes = indices[:-COMMITMENT_BYTES]
+        self._sent[device] = SentReply(values, index_bytes, before=before, after=after)
+        return index_bytes
 
     def plan_of(self, device: int) -> RoundPlan:
+        """The plan that a device replied to; in asynchronous rounds it may be an earlier one."""
         return self.cohort.plans.get(self.cohort.round_of(device), self.plan)
 
     def has_state(self, device: int) -> bool:
         """Return True if a device continues from the state after an earlier reply."""
         accepted = self.plan.last_accepted
         return accepted is not None and accepted[device].next_round > 0
+
+    def recovered_devices(self) -> list[int]:
+        """The devices that replace a lost state in this round."""
+        return [device for device in self.cohort.recovered if self.has_state(device)]
 
     def recovered_state(self, device: int) -> StateVectors:
         """The private state that replaces a lost one in this round."""
@@ -126,23 +147,35 @@ class CommittedStates:
     def __call__(
         self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
     ) -> Payloads:
+        """Append the digests of each device's private states to its payload's index bytes."""
         committed = list(payloads)
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
-            if payload is not None:
-                old, new = (self._keep(device, states) for states in (before, after))
-                committed[slot] = replace(payload, index_bytes=payload.index_bytes + old + new)
+            if payload is None:
+                continue
+            digest_before = self._keep(device, before)
+            digest_after = self._keep(device, after)
+            index_bytes = payload.index_bytes + digest_before + digest_after
+            committed[slot] = replace(payload, index_bytes=index_bytes)
         return committed
 
     def find(self, device: int, digest: bytes) -> StateVectors | None:
         """The private state with this digest; None if it is no longer kept."""
-        return dict(self._kept.get(device, ())).get(digest)
+        states_by_digest = dict(self._kept.get(device, ()))
+        return states_by_digest.get(digest)
 
     def _keep(self, device: int, states: DeviceStates) -> bytes:
+        """Keep a device's private state for later audits, and return its digest."""
         state = private_state(self._estimator, states.get(device, NO_STATE).estimator)
         kept = self._kept.setdefault(device, deque(maxlen=_KEPT_STATES))
-        digest, last = kept[-1] if kept else (EMPTY_DIGEST, {})
-        if state.keys() != last.keys() or any(state[name] is not last[name] for name in state):
+
+        # A round usually starts from the state after the previous round, which is already hashed.
+        last_digest, last_state = kept[-1] if kept else (EMPTY_DIGEST, {})
+        has_same_names = state.keys() == last_state.keys()
+        if has_same_names and all(state[name] is last_state[name] for name in state):
+            digest = last_digest
+        else:
             digest = state_digest(state)
+
         kept.append((digest, state))
         return digest
 
@@ -154,8 +187,11 @@ def private_state(estimator: Estimator, state: StateVectors) -> StateVectors:
 
 def state_digest(state: StateVectors) -> bytes:
     """The SHA-256 over the SHA-256 of each name and of its vector, in order of name."""
-    parts = (sha256(name.encode()).digest() + array_digest(state[name]) for name in sorted(state))
-    return sha256(b"".join(parts)).digest()
+    digest = sha256()
+    for name in sorted(state):
+        digest.update(sha256(name.encode()).digest())
+        digest.update(array_digest(state[name]))
+    return digest.digest()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -171,33 +207,44 @@ class Case:
 
     def has_committed_states(self) -> bool:
         """Return True if the uploaded states match the digests in the reply."""
-        pairs = (self.before, self.sent.before), (self.after, self.sent.after)
-        return all(state is None or state_digest(state) == digest for state, digest in pairs)
+        if self.before is not None and state_digest(self.before) != self.sent.before:
+            return False
+        return self.after is None or state_digest(self.after) == self.sent.after
 
     def split(self, coding: Coding) -> tuple[dict[str, Any], dict[str, NDArray[Any]]]:
-        plan = self.assignment
-        arrays = {"model": plan.model, **self.sent.to_arrays("sent")}
-        states = {name: state for name in _STATES if (state := getattr(self, name)) is not None}
-        for name, state in states.items():
+        """Serialize the case, except for `device`, as JSON values and named arrays."""
+        assignment = self.assignment
+        arrays = {"model": assignment.model, **self.sent.to_arrays("sent")}
+
+        states = {"known": self.known, "before": self.before, "after": self.after}
+        vector_names = {}
+        for state_name, state in states.items():
+            if state is None:
+                continue
+            vector_names[state_name] = list(state)
             # Stored by index: the device chose the names, which may be invalid in a zip file.
-            arrays |= {f"{name}/{i}": vector for i, vector in enumerate(state.values())}
+            for index, vector in enumerate(state.values()):
+                arrays[f"{state_name}/{index}"] = vector
+
         values = {
-            "model_round": plan.round,
-            "plan_id": plan.plan_id,
-            "task": int(plan.tasks[0]),
-            "subsets": plan.task_subsets(coding)[0].tolist(),
-            "mask_key": plan.mask_key(0).hex(),
-            "full_round": plan.full_round,
-            "last_accepted": plan.last_accepted,
-            "steps": plan.steps and len(plan.steps[0]),
-            "states": {name: list(state) for name, state in states.items()},
+            "model_round": assignment.round,
+            "plan_id": assignment.plan_id,
+            "task": int(assignment.tasks[0]),
+            "subsets": assignment.task_subsets(coding)[0].tolist(),
+            "mask_key": assignment.mask_key(0).hex(),
+            "full_round": assignment.full_round,
+            "last_accepted": assignment.last_accepted,
+            "steps": len(assignment.steps[0]) if assignment.steps else assignment.steps,
+            "states": vector_names,
         }
         return values, arrays
 
     @classmethod
     def join(cls, device: int, values: Mapping[str, Any], arrays: Arrays) -> "Case":
         """The inverse of `split`."""
-        accepted = values["last_accepted"]
+        last_accepted = values["last_accepted"]
+        if last_accepted:
+            last_accepted = (LastAccepted(*last_accepted[0]),)
         assignment = Assignment(
             round=values["model_round"],
             plan_id=values["plan_id"],
@@ -207,11 +254,13 @@ class Case:
             subsets=np.array([values["subsets"]]),
             common_mask_key=bytes.fromhex(values["mask_key"]),
             full_round=values["full_round"],
-            last_accepted=accepted and (LastAccepted(*accepted[0]),),
+            last_accepted=last_accepted,
             steps=[range(values["steps"])] if values.get("steps") else None,
         )
-        states = {
-            name: {key: arrays[f"{name}/{i}"] for i, key in enumerate(keys)}
-            for name, keys in values["states"].items()
-        }
+
+        states = {}
+        for state_name, vector_names in values["states"].items():
+            states[state_name] = {
+                name: arrays[f"{state_name}/{index}"] for index, name in enumerate(vector_names)
+            }
         return cls(device, assignment, SentReply.from_arrays(arrays, "sent"), **states)

@@ -43,13 +43,17 @@ from comlad.steps import Sgd
 
 # The lower and the upper end for each coordinate, float64, shape (2, k).
 _Intervals = NDArray[Any]
-# Returns the device's random draws, restarted in every call.
-_Restart = Callable[[], Draws]
-_Quantizer = Qsgd | TernGrad | ScaledSign | StochasticQuantization
+# Returns the device's random draws, restarted from the beginning in every call.
+_FreshDraws = Callable[[], Draws]
+_QuantizerWithScales = Qsgd | TernGrad | ScaledSign | StochasticQuantization
 
+# Adding `_OUTWARD * margin` to intervals widens them by the margin on both sides.
 _OUTWARD = np.array([[-1.0], [1.0]])
 # The rounding of a compressor's own arithmetic, in units of the last place.
 _OWN_ROUNDING = 64
+_FLOAT32_EPS = 2.0**-23
+# Truncating a scale to bfloat16 multiplies it by a factor in this interval.
+_BFLOAT16_TRUNCATION = np.array([[1 - 2.0**-7], [1]])
 
 
 def arithmetic_risk(method: Method) -> str | None:
@@ -58,7 +62,8 @@ def arithmetic_risk(method: Method) -> str | None:
         return risk
     if type(method.optimizer.step) is not Sgd:
         return "a server optimizer other than SGD can turn a rounding error into a full step"
-    if any(isinstance(x, ScaledSign | ChunkQuantization) for x in chain_stages(method.compressor)):
+    stages = chain_stages(method.compressor)
+    if any(isinstance(stage, ScaledSign | ChunkQuantization) for stage in stages):
         return "the compressor can turn a rounding error into a full-size value"
     return None
 
@@ -66,33 +71,49 @@ def arithmetic_risk(method: Method) -> str | None:
 def false_alarm_risk(method: Method) -> str | None:
     """The reason why an honest reply from different hardware may exceed the tolerance, if any."""
     objective = method.local.objective
-    stages = chain_stages(method.compressor)
-    is_random = getattr(objective, "draws_randomly", False)
-    is_coarse = getattr(objective, "has_half_precision", False)
-    risks = {
-        "a local optimizer amplifies rounding errors": method.state.has_optimizer,
-        "the network draws random numbers, which may differ between builds": is_random,
-        "the network computes with fewer than 32 bits, and rounds too coarsely": is_coarse,
-        "the effect of rounding on a custom estimator, compressor or aggregator is unknown": (
-            type(method.estimator) not in ESTIMATORS.builtin.values()
-            or not set(map(type, stages)) <= set(COMPRESSORS.builtin.values())
-            or type(method.aggregator.aggregation.rule) not in AGGREGATORS.builtin.values()
-        ),
-    }
-    return next((reason for reason, applies in risks.items() if applies), None)
+    if method.state.has_optimizer:
+        return "a local optimizer amplifies rounding errors"
+    if getattr(objective, "draws_randomly", False):
+        return "the network draws random numbers, which may differ between builds"
+    if getattr(objective, "has_half_precision", False):
+        return "the network computes with fewer than 32 bits, and rounds too coarsely"
+    if _has_custom_component(method):
+        return "the effect of rounding on a custom estimator, compressor or aggregator is unknown"
+    return None
+
+
+def _has_custom_component(method: Method) -> bool:
+    if type(method.estimator) not in ESTIMATORS.builtin.values():
+        return True
+    for stage in chain_stages(method.compressor):
+        if type(stage) not in COMPRESSORS.builtin.values():
+            return True
+    return type(method.aggregator.aggregation.rule) not in AGGREGATORS.builtin.values()
 
 
 def rounds_alike(method: Method, claimed: Arithmetic, build: str, *, is_match: bool) -> bool:
     """Return True if a host with the `claimed` arithmetic computes the same bytes as `build`.
 
-    `is_match` tells whether the fingerprints are equal. Without one, only the builds are compared.
+    Args:
+        method: The method of the run.
+        claimed: The host's build and fingerprint. Without a fingerprint, only builds are compared.
+        build: The server's own build, from `describe_build`.
+        is_match: Whether the host's fingerprint equals the server's.
     """
     if method.local.objective.dtype != np.float64:
-        return is_match if claimed.fingerprint else claimed.build == build
+        if claimed.fingerprint:
+            return is_match
+        return claimed.build == build
+
     # Different builds can agree by chance on the short gradient of a linear model. PyTorch is
     # irrelevant here, but a process may have imported it.
-    one, other = (re.sub(r", PyTorch \S+ \([^)]*\)", "", each) for each in (claimed.build, build))
-    return one == other and (is_match or not claimed.fingerprint)
+    if _without_pytorch(claimed.build) != _without_pytorch(build):
+        return False
+    return is_match or not claimed.fingerprint
+
+
+def _without_pytorch(build: str) -> str:
+    return re.sub(r", PyTorch \S+ \([^)]*\)", "", build)
 
 
 def has_negligible_tolerance(method: Method) -> bool:
@@ -106,135 +127,184 @@ def could_give(
     vector: Vector,
     tolerance: Vector | float,
     sent: Payload,
-    draws: _Restart,
+    draws: _FreshDraws,
 ) -> bool:
     """Return True if a built-in compressor can make this payload from a vector near `vector`.
 
-    `vector` is the honest one as the server computed it, shape (Q,). `tolerance` is the largest
-    allowed difference, overall or in each coordinate. `sent` must have finite values.
+    Args:
+        compressor: The compressor of the reply.
+        vector: The honest input of the compressor as the server computed it, shape (Q,).
+        tolerance: The largest allowed difference, overall or in each coordinate.
+        sent: The device's payload, whose values must be finite.
+        draws: Returns the device's random draws, restarted in every call.
     """
-    floats = np.finfo(vector.dtype)
-    (first, *others) = chain_stages(compressor)
-    rounding = _OWN_ROUNDING * float(floats.eps)
-    ends = vector + _OUTWARD * (tolerance + rounding * np.abs(vector) + float(floats.tiny))
-    if not isinstance(first, RandomSparsification | TopK | RoundRobin):
-        return _has_values(first, ends, sent, draws, rounding)
+    float_info = np.finfo(vector.dtype)
+    rounding = _OWN_ROUNDING * float(float_info.eps)
+    margin = tolerance + rounding * np.abs(vector) + float(float_info.tiny)
+    intervals = vector + _OUTWARD * margin
+    del margin  # as large as the model
 
-    def draws_of_values() -> Draws:
-        rest = draws()
-        if isinstance(first, RandomSparsification):
-            first.draw_indices(len(vector), rest)
-        return rest
+    first, *later_stages = chain_stages(compressor)
+    if not isinstance(first, RandomSparsification | TopK | RoundRobin):
+        return _could_give_values(first, intervals, sent, draws=draws, rounding=rounding)
 
     assert sent.indices is not None
-    kept = ends[:, sent.indices]
+    kept = intervals[:, sent.indices]
     if isinstance(first, TopK):
-        least, most = _magnitudes(ends)
-        least[sent.indices] = 0
-        chunk = min(first.chunk or len(vector), len(vector))
-        left_out = np.maximum.reduceat(least, np.arange(0, len(vector), chunk))
-        if (most[sent.indices] < left_out[sent.indices // chunk]).any():
+        if not _could_be_largest(first, intervals, sent.indices):
             return False
     elif isinstance(first, RandomSparsification):
         if not np.array_equal(sent.indices, first.draw_indices(len(vector), draws())):
             return False
         if first.scaled:
             kept *= len(vector) / len(sent.indices)
-    if not others:
-        return _has_values(Identity(first.dtype), kept, sent, draws_of_values, rounding)
-    kept = kept.astype(first.dtype).astype(np.float64)
-    kept += _OUTWARD * rounding * np.abs(kept)
-    return _has_values(others[0], kept, sent, draws_of_values, rounding)
+
+    def draws_after_indices() -> Draws:
+        remaining = draws()
+        if isinstance(first, RandomSparsification):
+            first.draw_indices(len(vector), remaining)
+        return remaining
+
+    if later_stages:
+        value_stage = later_stages[0]
+        kept = kept.astype(first.dtype).astype(np.float64)
+        kept += _OUTWARD * rounding * np.abs(kept)
+    else:
+        value_stage = Identity(first.dtype)
+    return _could_give_values(value_stage, kept, sent, draws=draws_after_indices, rounding=rounding)
 
 
-def dense(payload: Payload, like: Vector) -> Vector:
+def _could_be_largest(top_k: TopK, intervals: _Intervals, indices: NDArray[np.int64]) -> bool:
+    """Return True unless an omitted coordinate is certainly larger than a kept one in its chunk."""
+    dimension = intervals.shape[1]
+    chunk = min(top_k.chunk or dimension, dimension)
+    lower, upper = _magnitudes(intervals)
+    lower[indices] = 0
+    largest_omitted = np.maximum.reduceat(lower, np.arange(0, dimension, chunk))
+    return not (upper[indices] < largest_omitted[indices // chunk]).any()
+
+
+def to_dense(payload: Payload, like: Vector) -> Vector:
     """Expand a payload to the shape and type of `like`."""
     vector = np.empty_like(like)
     payload.write_to(vector)
     return vector
 
 
-def _has_values(
-    stage: Compressor, ends: _Intervals, sent: Payload, draws: _Restart, rounding: float
+def _could_give_values(
+    stage: Compressor, intervals: _Intervals, sent: Payload, draws: _FreshDraws, rounding: float
 ) -> bool:
+    """Return True if a dense compressor can make the sent values from inputs in the intervals."""
     if isinstance(stage, ChunkQuantization):
-        return _has_levels(stage, ends, sent)
-    if isinstance(stage, _Quantizer):
+        return _could_give_chunks(stage, intervals, sent)
+
+    if isinstance(stage, _QuantizerWithScales):
         scales = np.frombuffer(sent.value_bytes, "<f8", stage.scale_count)
         if isinstance(stage, StochasticQuantization):
-            ends = ends + _OUTWARD * rounding * np.abs(ends).max()
-        possible, values = _quantized(stage, ends, scales, draws().rng)
-        return _within(scales, possible) and _within(sent.values, values)
-    values = np.array([stage.compress(end, draws()).values for end in ends], np.float64)
+            intervals = intervals + _OUTWARD * rounding * np.abs(intervals).max()
+        possible_scales, possible_values = _quantized(stage, intervals, scales, rng=draws().rng)
+        return _within(scales, possible_scales) and _within(sent.values, possible_values)
+
+    possible_values = np.array(
+        [stage.compress(end, draws()).values for end in intervals], np.float64
+    )
     if stage == Identity("float16"):  # the spacing of its smallest values depends on the largest
-        values += _OUTWARD * 2.0**-36 * np.abs(ends).max()
-    return _within(sent.values, values)
+        possible_values += _OUTWARD * 2.0**-36 * np.abs(intervals).max()
+    return _within(sent.values, possible_values)
 
 
 def _quantized(
-    stage: _Quantizer, ends: _Intervals, scales: Vector, rng: Generator
+    stage: _QuantizerWithScales, intervals: _Intervals, scales: Vector, rng: Generator
 ) -> tuple[_Intervals, _Intervals]:
     """The intervals of a quantizer's scales, and of its values given the sent scales."""
-    uniforms = rng.random(ends.shape[1])
-    magnitudes = _magnitudes(ends)
-    scale = scales[0]
+    uniforms = rng.random(intervals.shape[1])
     if isinstance(stage, StochasticQuantization):
         low, high = scales
-        values = np.where(uniforms < (ends - low) / (high - low), high, low)
+        is_upper = uniforms < (intervals - low) / (high - low)
+        values = np.where(is_upper, high, low)
         if stage.range != "data":
             return np.array([stage.range, stage.range]), values
-        return np.column_stack([ends.min(axis=1), ends.max(axis=1)]), values
+        return np.column_stack([intervals.min(axis=1), intervals.max(axis=1)]), values
+
+    magnitudes = _magnitudes(intervals)
+    scale = scales[0]
     if isinstance(stage, ScaledSign):
-        return magnitudes.mean(axis=1), np.where(ends < 0, -scale, scale)
+        return magnitudes.mean(axis=1), np.where(intervals < 0, -scale, scale)
+
     largest = magnitudes.max(axis=1)
     if isinstance(stage, TernGrad):
-        return largest, np.sign(ends) * scale * (uniforms < np.abs(ends) / scale)
-    norms = largest[1] * np.sqrt(np.square(magnitudes / (largest[1] or 1)).sum(axis=1))
-    fractions, multiples = np.modf(np.abs(ends) / (scale or 1) * stage.levels)
-    return norms, np.sign(ends) * scale * ((multiples + (uniforms < fractions)) / stage.levels)
+        is_kept = uniforms < np.abs(intervals) / scale
+        return largest, np.sign(intervals) * scale * is_kept
+
+    # QSGD. Dividing by the largest magnitude keeps the squares from overflowing.
+    upper_bound = largest[1]
+    sums_of_squares = np.square(magnitudes / (upper_bound or 1)).sum(axis=1)
+    norms = upper_bound * np.sqrt(sums_of_squares)
+    fractions, multiples = np.modf(np.abs(intervals) / (scale or 1) * stage.levels)
+    multiples += uniforms < fractions  # rounds up at random
+    return norms, np.sign(intervals) * scale * (multiples / stage.levels)
 
 
-def _has_levels(stage: ChunkQuantization, ends: _Intervals, sent: Payload) -> bool:
-    """Check the signs, the scales of each chunk, and the resulting levels."""
-    count = ends.shape[1]
-    levels = np.abs(sent.values)
-    # The quantizer computes in float32, and truncates its scales to 8 significant bits.
-    ends = ends + _OUTWARD * ((stage.chunk + _OWN_ROUNDING) * 2.0**-23 * np.abs(ends) + 2.0**-120)
-    cut = np.array([[1 - 2.0**-7], [1]])
-    if ((sent.values > 0) & (ends[1] < 0) | (sent.values < 0) & (ends[0] > 0)).any():
+def _could_give_chunks(stage: ChunkQuantization, intervals: _Intervals, sent: Payload) -> bool:
+    """Check the signs, the scales of each chunk, and the resulting magnitudes."""
+    # The quantizer computes in float32. The absolute term covers underflow.
+    rounding = (stage.chunk + _OWN_ROUNDING) * _FLOAT32_EPS
+    intervals = intervals + _OUTWARD * (rounding * np.abs(intervals) + 2.0**-120)
+
+    lower, upper = intervals
+    is_wrongly_positive = (sent.values > 0) & (upper < 0)
+    is_wrongly_negative = (sent.values < 0) & (lower > 0)
+    if is_wrongly_positive.any() or is_wrongly_negative.any():
         return False
-    magnitudes = _magnitudes(ends)
-    chunks = np.arange(count) // stage.chunk
-    low, *steps = stage.scales(sent.value_bytes, count).T[:, chunks].astype(np.float64)
+
+    count = intervals.shape[1]
+    magnitudes = _magnitudes(intervals)
+    sent_magnitudes = np.abs(sent.values)
+    chunk_of = np.arange(count) // stage.chunk
+    # The offset a and, with more than one bit, the step s of each coordinate's chunk.
+    scales = stage.scales(sent.value_bytes, count).T[:, chunk_of].astype(np.float64)
+    offset = scales[0]
+
     if stage.bits <= 2:
-        is_large = levels > low
-        limits = np.sqrt(_group_means(magnitudes**2, chunks))
-        is_divided = np.where(is_large, magnitudes[1] >= limits[0], magnitudes[0] <= limits[1])
-        means = cut * _group_means(magnitudes, 2 * chunks + is_large)
-        return (stage.bits == 1 or bool(is_divided.all())) and _within(levels, means)
-    step = steps[0]
-    top = 2 ** (stage.bits - 1) - 1
+        is_large = sent_magnitudes > offset
+        if stage.bits == 2:
+            thresholds = np.sqrt(_group_means(magnitudes**2, chunk_of))
+            could_be_large = magnitudes[1] >= thresholds[0]
+            could_be_small = magnitudes[0] <= thresholds[1]
+            if not np.where(is_large, could_be_large, could_be_small).all():
+                return False
+        groups = 2 * chunk_of + is_large  # a small and a large group per chunk
+        return _within(sent_magnitudes, _BFLOAT16_TRUNCATION * _group_means(magnitudes, groups))
+
+    step = scales[1]
+    top_level = 2 ** (stage.bits - 1) - 1
     starts = np.arange(0, count, stage.chunk)
-    smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunks]
-    largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunks]
-    multiples = np.rint((magnitudes - low) / np.where(step > 0, step, 1)).clip(0, top)
+    smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunk_of]
+    largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunk_of]
+    divisor = np.where(step > 0, step, 1)
+    levels = np.rint((magnitudes - offset) / divisor).clip(0, top_level)
     return (
-        _within(low, cut * smallest)
-        and _within(step, cut * (largest - low) / top)
-        and _within(levels, (low + multiples * step).astype(np.float32))
+        _within(offset, _BFLOAT16_TRUNCATION * smallest)
+        and _within(step, _BFLOAT16_TRUNCATION * (largest - offset) / top_level)
+        and _within(sent_magnitudes, (offset + levels * step).astype(np.float32))
     )
 
 
-def _group_means(ends: _Intervals, groups: NDArray[Any]) -> _Intervals:
+def _group_means(intervals: _Intervals, groups: NDArray[Any]) -> _Intervals:
     """The interval of the mean of each coordinate's group."""
     sizes = np.bincount(groups)[groups]
-    return np.array([np.bincount(groups, end)[groups] / sizes for end in ends])
+    means = [np.bincount(groups, weights=end)[groups] / sizes for end in intervals]
+    return np.array(means)
 
 
-def _magnitudes(ends: _Intervals) -> _Intervals:
+def _magnitudes(intervals: _Intervals) -> _Intervals:
     """The intervals of the absolute values."""
-    return np.array([np.maximum(ends[0], -ends[1]).clip(min=0), np.abs(ends).max(axis=0)])
+    lower, upper = intervals
+    smallest = np.maximum(lower, -upper).clip(min=0)
+    largest = np.abs(intervals).max(axis=0)
+    return np.array([smallest, largest])
 
 
-def _within(values: Vector, ends: _Intervals) -> bool:
-    return bool(((ends[0] <= values) & (values <= ends[1])).all())
+def _within(values: Vector, intervals: _Intervals) -> bool:
+    lower, upper = intervals
+    return bool(((lower <= values) & (values <= upper)).all())

@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import replace
 
 from comlad.audit._auditor import Auditor
-from comlad.audit._commitments import SentReply, state_digest
+from comlad.audit._commitments import Case, SentReply, state_digest
 from comlad.estimators import StateVectors
 
 
@@ -21,35 +21,54 @@ class KeptReplies:
         self._scale = auditor.scale
         self._has_commitments = auditor.has_commitments
         # The correct state, by device id and by the digest that the device committed to.
-        self._states = defaultdict[int, dict[bytes, StateVectors]](dict)
+        self._states: dict[int, dict[bytes, StateVectors]] = defaultdict(dict)
 
     def verify(self, *, is_drawn: bool) -> dict[int, str]:
-        """Follow the open round once its replies have arrived.
+        """Process the open round. Call this in every round, once its replies have arrived.
 
-        If the round is drawn, return the fault in each device's reply, or an empty string if none.
+        Args:
+            is_drawn: Whether to verify the replies. Otherwise only the private states are updated.
+
+        Returns:
+            By device id, the fault in each verified reply, or an empty string if it passed.
         """
+        if not (is_drawn or self._has_commitments):
+            return {}
+
         replies = self._auditor.replies
-        sent = self._auditor.replies.sent
+        sent = replies.sent
         if self._has_commitments:
-            for device in filter(replies.has_state, replies.cohort.recovered):
+            for device in replies.recovered_devices():
                 state = replies.recovered_state(device)
                 self._states[device][state_digest(state)] = state
+
         reasons = {}
-        for device in sorted(replies.cohort.accepted) if is_drawn or self._has_commitments else ():
+        for device in sorted(replies.cohort.accepted):
             case = self._auditor.case(device, sent[device])
-            note = ""
             if self._has_commitments:
-                states = self._states[device]
-                before = states[case.sent.before] if replies.has_state(device) else {}
-                if device not in replies.cohort.recovered:
-                    for outdated in states.keys() - self._auditor.committed.get(device, ()):
-                        del states[outdated]
-                states[case.sent.after] = self._verifier.state_after(replace(case, before=before))
-                if is_drawn and (state_digest(before) != case.sent.before):
-                    note = "; its earlier state was forged, or its host rounds differently"
-                corrected = SentReply(case.sent.values, case.sent.indices, state_digest(before))
-                case = replace(case, sent=corrected, before=before)
-            if is_drawn:
-                self._scale, reason, *_ = self._verifier.verify(case, self._scale)
-                reasons[device] = reason and reason + note
+                case = self._advance_state(case)
+            if not is_drawn:
+                continue
+
+            verdict = self._verifier.verify(case, self._scale)
+            self._scale = verdict.scale
+            reasons[device] = verdict.reason
+            committed_to_wrong_state = case.sent.before != sent[device].before
+            if verdict.reason and committed_to_wrong_state:
+                reasons[device] += "; its earlier state was forged, or its host rounds differently"
         return reasons
+
+    def _advance_state(self, case: Case) -> Case:
+        """Store the true state after a reply; return the case with the true state before it."""
+        replies = self._auditor.replies
+        device = case.device
+        states = self._states[device]
+        before = states[case.sent.before] if replies.has_state(device) else {}
+
+        if device not in replies.cohort.recovered:
+            for outdated in states.keys() - self._auditor.committed.get(device, ()):
+                del states[outdated]
+        states[case.sent.after] = self._verifier.state_after(replace(case, before=before))
+
+        corrected = SentReply(case.sent.values, case.sent.indices, before=state_digest(before))
+        return replace(case, sent=corrected, before=before)

@@ -30,24 +30,36 @@ class Lookback(RoundHook):
         self._rollback = rollback
         build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        earlier = Arithmetic(build=saved.values["build"] if saved else build)
+        earlier_build = saved.values["build"] if saved else build
+        earlier = Arithmetic(build=earlier_build)
         self._is_enabled = rounds_alike(auditor.method, earlier, build, is_match=False)
         self._build = build if self._is_enabled else "mixed"
-        # By device id: the next position in the history, and the states there.
+        # By device id, the history position where its next lookback starts, and its states there.
         self._verified: dict[int, tuple[int, HonestStates]] = {}
 
     def closing(self) -> bool:
         return self._is_enabled
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        if self._rollback.last is not None:  # it may have truncated the history
+        if self._rollback.last is not None:  # the search may have truncated the history
             self._verified = {}
             distances = {}
+        if not self._is_enabled:
+            return
+
         auditor = self._auditor
-        limit = auditor.settings.lookback * median(distances.values() or [0])
-        suspects = {device for device, distance in distances.items() if not distance < limit}
-        suspects |= {f.device for f in auditor.findings if not f.out and f.round == state.round - 2}
-        for device in suspects - auditor.heterogeneous if self._is_enabled else ():
+        suspects: set[int] = set()
+        if distances:
+            limit = auditor.settings.lookback * median(distances.values())
+            # Not `>=`, because a NaN distance is suspicious too.
+            suspects = {device for device, distance in distances.items() if not distance < limit}
+
+        previous_round = state.round - 2  # `state.round` follows the round that has just closed
+        for finding in auditor.findings:
+            if finding.round == previous_round and not finding.out:
+                suspects.add(finding.device)
+
+        for device in suspects - auditor.heterogeneous:
             auditor.audit.lookbacks[device] = partial(self._first_wrong, device)
 
     def state(self) -> HookState:
@@ -55,10 +67,10 @@ class Lookback(RoundHook):
 
     def _first_wrong(self, device: int) -> int | None:
         """The first round in which a device's reply differs from that of an honest device."""
-        start, known = self._verified.get(device, (0, {}))
-        states = {device: known}
-        for _, round, is_wrong in self._rollback.recompute(states, start, allows_recovery=True):
-            if is_wrong:
-                return round
+        start, honest_states = self._verified.get(device, (0, {}))
+        states = {device: honest_states}
+        for reply in self._rollback.recompute(states, start, allows_recovery=True):
+            if reply.is_wrong:
+                return reply.round
         self._verified[device] = len(self._rollback.history), states[device]
         return None

@@ -1,10 +1,10 @@
 """Give the subsets that have been missing to the devices that reply.
 
-Each device and each subset has a score: its number of missing or rejected replies, with exponential
-decay. The least reliable device gets the subset that has been missed least, and so on. A device
-that withholds a class therefore stops being assigned that class, and all subsets take turns at a
-device that is silent or excluded. The decay limits how long an attacker profits from having been
-reliable, or from having made a subset look well covered.
+Each device and each subset has a score: its number of missing or rejected replies, discounted in
+every round by a forgetting factor. The least reliable device gets the subset that has been missed
+least, and so on. A device that withholds a class therefore stops being assigned that class, and all
+subsets take turns at a device that is silent or excluded. The forgetting factor limits how long an
+attacker profits from having been reliable, or from having made a subset look well covered.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,15 +14,18 @@ import numpy as np
 
 from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState
 
-_DECAY = 0.9
+_FORGETTING_FACTOR = 0.9
 # Smaller scores become 0, so that devices get their own subsets back 44 rounds after one miss.
-_FORGOTTEN = 0.01
+_MIN_SCORE = 0.01
 
 
 class Reassignment(RoundHook):
     """Changes the permutation of runs in which each device computes one subset.
 
-    `copies` are the subsets that only repeat data, and need no substitute.
+    Args:
+        roster: The run's roster. Its busy devices do not count as missing.
+        copies: The subsets that only repeat data, and need no substitute.
+        saved: The result of `state` in a checkpoint; None for a new run.
     """
 
     name = "reassignment"
@@ -50,27 +53,44 @@ class Reassignment(RoundHook):
     def reassigned(self, plan: RoundPlan) -> RoundPlan:
         """The plan of the next round. Reliable devices keep their subsets as far as possible."""
         assert plan.permutation is not None
-        self._held = held = plan.permutation[plan.tasks]  # the subset of each device
+        planned_subsets = plan.permutation[plan.tasks]  # by device id
+        self._assigned_subsets = planned_subsets
         if not self._scores["devices"].any():
             return plan
-        movable = np.flatnonzero(~np.isin(held, self._copies))
-        scores = self._scores["devices"][movable]
-        debts = self._scores["subsets"][held[movable]]
-        count = np.count_nonzero(scores)
-        unreliable = movable[np.argsort(-scores, kind="stable")[:count]]
-        donors = movable[np.lexsort((-scores, debts))[:count]]  # they hold the least missed subsets
-        self._held = held.copy()
-        permutation = np.empty_like(held)
-        self._held[unreliable] = held[donors]
-        self._held[np.setdiff1d(donors, unreliable)] = held[np.setdiff1d(unreliable, donors)]
-        permutation[plan.tasks] = self._held
+
+        movable = np.flatnonzero(~np.isin(planned_subsets, self._copies))
+        device_scores = self._scores["devices"][movable]
+        subset_scores = self._scores["subsets"][planned_subsets[movable]]
+        count = np.count_nonzero(device_scores)
+
+        least_reliable_first = np.argsort(-device_scores, kind="stable")
+        unreliable = movable[least_reliable_first[:count]]
+        # Donors hold the least missed subsets. Ties go to the less reliable device.
+        least_missed_first = np.lexsort((-device_scores, subset_scores))
+        donors = movable[least_missed_first[:count]]
+
+        # Unreliable devices take the donors' subsets, and reliable donors take the vacated ones.
+        reliable_donors = np.setdiff1d(donors, unreliable)
+        vacated_subsets = planned_subsets[np.setdiff1d(unreliable, donors)]
+        subsets = planned_subsets.copy()
+        subsets[unreliable] = planned_subsets[donors]
+        subsets[reliable_donors] = vacated_subsets
+        self._assigned_subsets = subsets
+
+        permutation = np.empty_like(subsets)
+        permutation[plan.tasks] = subsets
         return replace(plan, permutation=permutation)
 
     def missed(self, devices: Collection[int]) -> None:
         """Update the scores with the devices that contributed nothing to the last plan."""
         if not devices and not self._scores["devices"].any():  # as in most rounds
             return
-        scores = {name: _DECAY * old * (old >= _FORGOTTEN) for name, old in self._scores.items()}
-        scores["devices"][[*devices]] += 1
-        scores["subsets"][self._held[[*devices]]] += 1
+
+        scores = {}
+        for name, previous in self._scores.items():
+            scores[name] = np.where(previous >= _MIN_SCORE, _FORGETTING_FACTOR * previous, 0.0)
+
+        device_ids = list(devices)
+        scores["devices"][device_ids] += 1
+        scores["subsets"][self._assigned_subsets[device_ids]] += 1
         self._scores = scores

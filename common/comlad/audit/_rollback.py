@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from hashlib import sha256
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.audit._auditor import Auditor
+from comlad.audit._commitments import DIGEST_BYTES
 from comlad.compression import Buffer
 from comlad.estimators import StateVectors, Vector
 from comlad.rng import device_key
@@ -39,13 +40,21 @@ from comlad.rounds import (
 )
 from comlad.runs import RollbackRecord
 
-_STEP = "step/"
+_STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
 _LENGTH_BYTES = 4
 Arrays = Mapping[str, NDArray[Any]]
 
 # The states from which an honest device may continue. They are keyed by `LastAccepted.next_round`,
 # because a skipped round discards the new state.
 HonestStates = dict[int, list[StateVectors]]
+
+
+class RecomputedReply(NamedTuple):
+    """The result of recomputing one accepted reply."""
+
+    position: int  # the history entry of the round that accepted the reply
+    round: int  # the round whose plan the device replied to
+    is_wrong: bool
 
 
 class Rollback(RoundHook):
@@ -60,12 +69,16 @@ class Rollback(RoundHook):
     def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
         self._auditor = auditor
         self._method = auditor.method
-        values, arrays = saved or ({"searched": (), "unchecked": ()}, {})
-        self.history = History(int(auditor.settings.history_mb * 1e6), arrays.get("history"))
-        self._searched = set[int](values["searched"])
+        values, arrays = saved or HookState({"searched": (), "unchecked": ()}, {})
+        max_bytes = int(auditor.settings.history_mb * 1e6)
+        self.history = History(max_bytes, arrays.get("history"))
+        self._searched: set[int] = set(values["searched"])
         # The devices with an accepted reply in a round that did not fit into the history.
-        self._unchecked = set[int](values["unchecked"])
-        self._found: tuple[RollbackRecord, int | None] | None = None  # with the entry to restore
+        self._unchecked: set[int] = set(values["unchecked"])
+
+        # The result of a search in the open round, and the history entry to restore, if any.
+        self._search_record: RollbackRecord | None = None
+        self._restore_position: int | None = None
         self.last: RollbackRecord | None = None  # of the last closed round, if it had a search
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded)
 
@@ -76,56 +89,98 @@ class Rollback(RoundHook):
     @property
     def suspects(self) -> list[int]:
         """The devices that were excluded before the open round, and have not been searched yet."""
-        round = self._before.round
-        findings = self._auditor.findings
-        return sorted({f.device for f in findings if f.out and f.round < round} - self._searched)
+        open_round = self._before.round
+        excluded = set()
+        for finding in self._auditor.findings:
+            if finding.out and finding.round < open_round:
+                excluded.add(finding.device)
+        return sorted(excluded - self._searched)
 
     def search(self) -> Iterator[bool]:
         """Find the first wrong reply of the `suspects`, and yield True after each recomputation.
 
         A server calls this before it closes a round, so that it can run the steps in a thread.
         """
-        if not (devices := self.suspects):
+        devices = self.suspects
+        if not devices:
             return
-        recomputed = 0
-        first = None
-        is_wrong = False
-        for position, _, is_wrong in self.recompute({device: {} for device in devices}):
-            recomputed += 1
-            if is_wrong:
-                first = position
+
+        recomputed_count = 0
+        position = None
+        for reply in self.recompute({device: {} for device in devices}):
+            recomputed_count += 1
+            if reply.is_wrong:
+                position = reply.position
                 break
             yield True
-        if first is None and not self._unchecked.isdisjoint(devices):
-            first = max(len(self.history) - 1, 0)
+
+        found_wrong_reply = position is not None
+        has_unchecked_replies = not self._unchecked.isdisjoint(devices)
+        if has_unchecked_replies and not found_wrong_reply:
+            position = max(len(self.history) - 1, 0)
+
         self._searched.update(devices)
-        self._found = RollbackRecord(self._before.round, devices, recomputed, is_wrong), first
+        self._search_record = RollbackRecord(
+            round=self._before.round,
+            devices=devices,
+            recomputed=recomputed_count,
+            found=found_wrong_reply,
+        )
+        self._restore_position = position
 
     def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
-        for _ in self.search():
+        """Roll back if a search requires it; otherwise add the closing round to the history."""
+        for _ in self.search():  # does nothing if the server has already run the search
             pass
-        (self.last, position) = self._found or (None, None)
-        self._found = None
+        self.last = self._search_record
+        position = self._restore_position
+        self._search_record = None
+        self._restore_position = None
         before = self._before
         del self._before  # it holds the old optimizer state
-        if self.last is None or position is None:
-            is_complete = len(self.history) == before.round - before.discarded
-            if not (is_complete and self.history.append(self._entry(before))):
-                self._unchecked |= self._auditor.replies.cohort.accepted
-            return state
-        entry = self.history[position] if len(self.history) else {"model": initial_model()}
+
+        if position is not None:
+            return self._roll_back(state, position, initial_model)
+
+        has_all_earlier_rounds = len(self.history) == before.round - before.discarded
+        was_stored = False
+        if has_all_earlier_rounds:
+            was_stored = self.history.append(self._entry(before))
+        if not was_stored:
+            self._unchecked |= self._auditor.replies.cohort.accepted
+        return state
+
+    def _roll_back(
+        self, state: ServerState, position: int, initial_model: Callable[[], Vector]
+    ) -> ServerState:
+        """Restore the model and server optimizer of a history entry, and discard later rounds."""
+        auditor = self._auditor
+        if len(self.history):
+            entry = self.history[position]
+            restored_round = int(entry["round"][0])
+        else:
+            entry = {"model": initial_model()}
+            restored_round = state.discarded
         self.history.truncate(position)
-        self._auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
         self._unchecked = set()
-        self._auditor.roster.busy = {}
-        discarded = state.round - position
+
+        total_discarded = state.round - position
+        auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
+        auditor.roster.busy = {}
+        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + total_discarded)
+        assert self.last is not None
+        newly_discarded = total_discarded - state.discarded
+        self.last = self.last._replace(restored=restored_round, discarded=newly_discarded)
+
+        step_state = {}
+        for name, array in entry.items():
+            if name.startswith(_STEP_PREFIX):
+                step_state[name.removeprefix(_STEP_PREFIX)] = array
         model = entry["model"]
-        self._auditor.rounds = max(self._auditor.rounds, self._auditor.planned_rounds + discarded)
-        restored = int(entry["round"][0]) if "round" in entry else state.discarded
-        self.last = self.last._replace(restored=restored, discarded=discarded - state.discarded)
-        step = {key.removeprefix(_STEP): entry[key] for key in entry if key.startswith(_STEP)}
         sent = self._method.downlink.start(model, {})
-        return ServerState(state.round, model, step_state=step, sent=sent, discarded=discarded)
+        return ServerState(
+            state.round, model, step_state=step_state, sent=sent, discarded=total_discarded
+        )
 
     def record(self) -> Mapping[str, Any]:
         return {"rollback": self.last}
@@ -140,13 +195,17 @@ class Rollback(RoundHook):
         plan = replies.plan
         cohort = replies.cohort
         sent = replies.sent
+
         rows = []
         digests = b""
         for device in sorted(cohort.accepted):
-            own = replies.plan_of(device)
-            last = own.last_accepted[device].next_round if own.last_accepted else 0
-            rows.append((device, own.round, last, cohort.steps.get(device, 0)))
+            device_plan = replies.plan_of(device)
+            state_round = 0  # the key of its state in `HonestStates`
+            if device_plan.last_accepted:
+                state_round = device_plan.last_accepted[device].next_round
+            rows.append((device, device_plan.round, state_round, cohort.steps.get(device, 0)))
             digests += _digest(sent[device].values, sent[device].indices)
+
         arrays = {
             "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
             "model": before.model,
@@ -154,57 +213,83 @@ class Rollback(RoundHook):
             "sent": None if plan.model is before.model else plan.model,
             "permutation": plan.permutation,
             "replies": np.array(rows, np.uint32).reshape(-1, 4),
-            "recovered": np.array(sorted(filter(replies.has_state, cohort.recovered)), np.uint32),
-            "digests": np.frombuffer(digests, np.uint8).reshape(-1, sha256().digest_size),
-            **{_STEP + name: array for name, array in before.step_state.items()},
+            "recovered": np.array(sorted(replies.recovered_devices()), np.uint32),
+            "digests": np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES),
         }
+        for name, array in before.step_state.items():
+            arrays[_STEP_PREFIX + name] = array
         return {name: array for name, array in arrays.items() if array is not None}
 
     def recompute(
         self, states: dict[int, HonestStates], start: int = 0, *, allows_recovery: bool = False
-    ) -> Iterator[tuple[int, int, bool]]:
-        """Run devices honestly, and yield each reply's position, round, and whether it differs.
+    ) -> Iterator[RecomputedReply]:
+        """Run devices honestly through the history, and compare each result with their reply.
 
-        `states` has each device's states at position `start` of the history, and is updated in
-        place. With `allows_recovery`, a device that fetched a state from the server may use it.
+        Args:
+            states: The devices to run, each with its states at `start`. Updated in place.
+            start: The history position at which to begin.
+            allows_recovery: Whether a device that fetched a state from the server may use it.
         """
-        method, positions = self._method, dict[int, int]()  # by round
+        position_of_round: dict[int, int] = {}
         for position in range(start, len(self.history)):
             entry = self.history[position]
-            positions[int(entry["round"][0])] = position
-            for device in states.keys() & entry["recovered"].tolist() if allows_recovery else ():
-                for each in (each for last, each in states[device].items() if last):
-                    known = {name: each[0][name] for name in method.estimator.replicated}
-                    each.append(method.estimator.recover(known, entry.get("sent", entry["model"])))
+            position_of_round[int(entry["round"][0])] = position
+            if allows_recovery:
+                for device in states.keys() & entry["recovered"].tolist():
+                    self._add_recovered_states(states[device], _sent_model(entry))
+
             rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
-            for (device, round, last, steps), digest in rows:
+            for (device, round, state_round, steps), digest in rows:
                 if device not in states:
                     continue
-                planned = entry if positions[round] == position else self.history[positions[round]]
-                assignment = self._assignment(planned, device, last, steps)
-                group = DeviceGroup(method, (device,), (device_key(method.seed, device),))
-                before = states[device].get(last, [{}])
-                after = [
-                    run.state_after(0, own)
-                    for run in (run_devices(group, assignment, [each]) for each in before)
-                    if (own := run.payloads[0]) is not None
-                    and _digest(own.value_bytes, own.index_bytes) == digest.tobytes()
-                ]
-                states[device] = {last: before, round + 1: after}
-                yield position, round, not after
+                # An asynchronous reply may belong to the plan of an earlier entry.
+                plan_position = position_of_round[round]
+                plan_entry = entry if plan_position == position else self.history[plan_position]
+                assignment = self._assignment(
+                    plan_entry, device, state_round=state_round, steps=steps
+                )
+                before = states[device].get(state_round, [{}])
+                after = self._states_after(device, assignment, before, digest=digest.tobytes())
+                states[device] = {state_round: before, round + 1: after}
+                yield RecomputedReply(position, round, is_wrong=not after)
 
-    def _assignment(self, entry: Arrays, device: int, last: int, steps: int) -> Assignment:
+    def _add_recovered_states(self, states: HonestStates, model: Vector) -> None:
+        """Add the state that the device gets from the server if it has lost its own."""
+        estimator = self._method.estimator
+        for state_round, candidates in states.items():
+            if state_round == 0:  # the device had no state to lose
+                continue
+            replicated = {name: candidates[0][name] for name in estimator.replicated}
+            candidates.append(estimator.recover(replicated, model))
+
+    def _states_after(
+        self, device: int, assignment: Assignment, candidates: list[StateVectors], digest: bytes
+    ) -> list[StateVectors]:
+        """The next state of each candidate state from which an honest reply has this digest."""
+        key = device_key(self._method.seed, device)
+        group = DeviceGroup(self._method, (device,), (key,))
+        next_states = []
+        for state in candidates:
+            run = run_devices(group, assignment, [state])
+            payload = run.payloads[0]
+            if payload is not None and _digest(payload.value_bytes, payload.index_bytes) == digest:
+                next_states.append(run.state_after(0, payload))
+        return next_states
+
+    def _assignment(self, entry: Arrays, device: int, state_round: int, steps: int) -> Assignment:
         """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
         method = self._method
-        model = entry.get("sent", entry["model"])
+        model = _sent_model(entry)
         round, full_round, max_staleness = entry["round"].tolist()
         state = ServerState(round, model, sent=method.downlink.start(model, {}))
-        planned = plan_round(method, state, None, max_staleness).assignment_for([device])
+        plan = plan_round(method, state, max_staleness=max_staleness)
+
+        assignment = plan.assignment_for([device])
+        if assignment.last_accepted:
+            assignment = replace(assignment, last_accepted=(LastAccepted(state_round),))
+        assignment = assignment.with_steps([steps], method.local.settings.steps)
         return replace(
-            planned.with_steps([steps], method.local.settings.steps),
-            permutation=entry.get("permutation"),
-            full_round=bool(full_round),
-            last_accepted=planned.last_accepted and (LastAccepted(last),),
+            assignment, permutation=entry.get("permutation"), full_round=bool(full_round)
         )
 
 
@@ -220,14 +305,16 @@ class History:
         self._buffer = np.empty(0, np.uint8) if saved is None else saved
         self._starts = [0]  # the offset of each entry, and of the end
         while self._starts[-1] < len(self._buffer):
-            self._starts.append(self._read(self._starts[-1])[1])
+            _, next_start = self._read(self._starts[-1])
+            self._starts.append(next_start)
 
     def __len__(self) -> int:
         return len(self._starts) - 1
 
     def __getitem__(self, index: int) -> Arrays:
         """A copy of an entry."""
-        return self._read(self._starts[index])[0]
+        arrays, _ = self._read(self._starts[index])
+        return arrays
 
     @property
     def data(self) -> NDArray[np.uint8]:
@@ -236,16 +323,20 @@ class History:
 
     def append(self, arrays: Arrays) -> bool:
         """Add an entry; return False if it does not fit."""
-        header = json.dumps([(name, a.dtype.str, a.shape) for name, a in arrays.items()]).encode()
-        head = np.frombuffer(len(header).to_bytes(_LENGTH_BYTES) + header, np.uint8)
-        parts = [head, *arrays.values()]
+        layout = [(name, array.dtype.str, array.shape) for name, array in arrays.items()]
+        header = json.dumps(layout).encode()
+        header_length = len(header).to_bytes(_LENGTH_BYTES)
+        parts = [np.frombuffer(header_length + header, np.uint8), *arrays.values()]
+
         end = self._starts[-1]
-        if (size := end + sum(part.nbytes for part in parts)) > self._max_bytes:
+        new_size = end + sum(part.nbytes for part in parts)
+        if new_size > self._max_bytes:
             return False
-        if size > len(self._buffer):
-            old = self.data
-            self._buffer = np.empty(min(2 * size, self._max_bytes), np.uint8)
-            self._buffer[:end] = old
+        if new_size > len(self._buffer):
+            old_data = self.data
+            self._buffer = np.empty(min(2 * new_size, self._max_bytes), np.uint8)
+            self._buffer[:end] = old_data
+
         for part in parts:
             self._buffer[end : end + part.nbytes] = part.ravel().view(np.uint8)
             end += part.nbytes
@@ -253,20 +344,29 @@ class History:
         return True
 
     def truncate(self, count: int) -> None:
-        """Keep only the first entries."""
+        """Keep only the first `count` entries."""
         del self._starts[count + 1 :]
         self._buffer = self.data  # now full, so `append` cannot overwrite a checkpoint's view
 
     def _read(self, start: int) -> tuple[Arrays, int]:
         """The entry at an offset, and the offset of the next one."""
-        header = start + _LENGTH_BYTES
-        end = header + int.from_bytes(self._buffer[start:header].tobytes())
+        header_start = start + _LENGTH_BYTES
+        header_length = int.from_bytes(self._buffer[start:header_start].tobytes())
+        offset = header_start + header_length
+        layout = json.loads(self._buffer[header_start:offset].tobytes())
+
         arrays = {}
-        for name, dtype, shape in json.loads(self._buffer[header:end].tobytes()):
-            start = end
-            end = end + np.dtype(dtype).itemsize * prod(shape)
-            arrays[name] = self._buffer[start:end].copy().view(dtype).reshape(shape)
-        return arrays, end
+        for name, dtype, shape in layout:
+            size = np.dtype(dtype).itemsize * prod(shape)
+            data = self._buffer[offset : offset + size].copy()
+            arrays[name] = data.view(dtype).reshape(shape)
+            offset += size
+        return arrays, offset
+
+
+def _sent_model(entry: Arrays) -> Vector:
+    """The model that the devices received, which differs if the downlink is compressed."""
+    return entry.get("sent", entry["model"])
 
 
 def _digest(values: Buffer, indices: bytes) -> bytes:

@@ -18,6 +18,11 @@ from comlad.method import StateLayout
 COMMITMENT_BYTES = 64
 # Relative to the largest gradient coordinate. A larger undetected shift would cost accuracy.
 MAX_TOLERANCE = 1e-2
+# With one audit per round, attackers too often survive a burst that is long enough to harm.
+_DEFAULT_PER_ROUND = 2
+# The defaults if each audit requires a device to upload its private state.
+_PER_ROUND_WITH_UPLOADS = 0.1
+_ALERT_WITH_UPLOADS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,16 +75,20 @@ class Audit(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        count = self.per_round
-        require(count is None or count > 0, "per_round", count, "must be above 0")
-        share = self.by_distance
-        hint = "replies near the aggregate must be audited too"
-        require(0 <= share < 1, "by_distance", share, "must be at least 0 and below 1", hint)
+        if self.per_round is not None:
+            require(self.per_round > 0, "per_round", self.per_round, "must be above 0")
+        require(
+            0 <= self.by_distance < 1,
+            "by_distance",
+            self.by_distance,
+            "must be at least 0 and below 1",
+            hint="replies near the aggregate must be audited too",
+        )
 
     @property
     def added_rounds(self) -> int:
         """The number of rounds that must follow a failed audit; a rollback happens in the first."""
-        return max(self.closing, int(self.rollback))
+        return max(self.closing, 1) if self.rollback else self.closing
 
     def check(self, participants: int) -> None:
         """Raise ConfigError if a round has fewer updates than are to be audited."""
@@ -89,11 +98,18 @@ class Audit(Validated):
     def expected_count(self, rounds: int, participants: int) -> float:
         """The expected number of audits if none fails, including `alert` and `closing`."""
         assert self.per_round is not None  # resolved
-        alert = min(self.alert or 0, rounds)
-        count = self.per_round * rounds + max(1 - self.per_round, 0) * alert
-        for left in range(min(self.closing, rounds)):
-            drawn = max(self.per_round, 1) if rounds - 1 - left < alert else self.per_round
-            count += (participants - drawn) / (self.closing if left else 1)
+        alert_rounds = min(self.alert or 0, rounds)
+        extra_per_alert_round = max(1 - self.per_round, 0)
+        count = self.per_round * rounds + extra_per_alert_round * alert_rounds
+
+        for rounds_left in range(min(self.closing, rounds)):
+            round = rounds - 1 - rounds_left
+            drawn = max(self.per_round, 1) if round < alert_rounds else self.per_round
+            not_drawn = participants - drawn
+            if rounds_left == 0:
+                count += not_drawn
+            else:
+                count += not_drawn / self.closing
         return count
 
     def resolved(self, state: StateLayout, rounding: float, participants: int) -> "Audit":
@@ -104,10 +120,15 @@ class Audit(Validated):
                 f"{MAX_TOLERANCE}); use a smaller [sampling] batch_size"
             )
             raise ConfigError(message, key="audit", code="conflict")
-        is_rare = self.per_round is None and needs_commitments(state)
-        # With one audit per round, attackers too often survive a burst that is long enough to harm.
-        per_round, alert = (0.1, 20) if is_rare else (self.per_round or min(2, participants), 0)
-        return replace(self, per_round=per_round, alert=alert if self.alert is None else self.alert)
+
+        if self.per_round is None and needs_commitments(state):
+            per_round = _PER_ROUND_WITH_UPLOADS
+            default_alert = _ALERT_WITH_UPLOADS
+        else:
+            per_round = self.per_round or min(_DEFAULT_PER_ROUND, participants)
+            default_alert = 0
+        alert = default_alert if self.alert is None else self.alert
+        return replace(self, per_round=per_round, alert=alert)
 
 
 class Draw:
@@ -119,32 +140,46 @@ class Draw:
 
     def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
         assert table.per_round is not None  # resolved
-        count = int(table.per_round) + (rng.random() < table.per_round % 1)
+        count = int(table.per_round)
+        if rng.random() < table.per_round % 1:
+            count += 1
+
+        # For each audit, whether its reply is drawn by distance rather than uniformly.
         self._by_distance = [rng.random() < table.by_distance for _ in range(count)]
         self.needs_distances = any(self._by_distance)
         self._rng = rng
-        self._closing_share = 0.0
-        if rounds_left < table.closing:
-            self._closing_share = 1 / table.closing if rounds_left else 1.0
+
+        # The probability of an extra audit for each remaining reply.
+        if rounds_left >= table.closing:
+            self._closing_share = 0.0
+        elif rounds_left == 0:
+            self._closing_share = 1.0
+        else:
+            self._closing_share = 1 / table.closing
 
     def devices(self, replied: Iterable[int], distances: Mapping[int, float]) -> list[int]:
         """Draw ascending device ids. A reply without a distance counts as the farthest."""
-        left = sorted(replied)
+        remaining = sorted(replied)
         drawn = []
-        for by_distance in self._by_distance[: len(left)]:
-            weights = _weights(left, distances) if by_distance else [1.0] * len(left)
-            *bounds, total = accumulate(weights)
-            drawn.append(left.pop(bisect_right(bounds, self._rng.random() * total)))
+        for by_distance in self._by_distance[: len(remaining)]:
+            weights = _weights(remaining, distances) if by_distance else [1.0] * len(remaining)
+            *boundaries, total = accumulate(weights)
+            index = bisect_right(boundaries, self._rng.random() * total)
+            drawn.append(remaining.pop(index))
+
         if self._closing_share:
-            drawn += [device for device in left if self._rng.random() < self._closing_share]
+            for device in remaining:
+                if self._rng.random() < self._closing_share:
+                    drawn.append(device)
         return sorted(drawn)
 
 
 def _weights(devices: list[int], distances: Mapping[int, float]) -> list[float]:
     """The squared distances, relative to the largest finite one."""
-    found = [distances.get(device, math.inf) for device in devices]
-    largest = max(filter(math.isfinite, found), default=0.0)
-    return [(distance / largest) ** 2 if distance < largest else 1.0 for distance in found]
+    all_distances = [distances.get(device, math.inf) for device in devices]
+    finite_distances = [distance for distance in all_distances if math.isfinite(distance)]
+    largest = max(finite_distances, default=0.0)
+    return [(distance / largest) ** 2 if distance < largest else 1.0 for distance in all_distances]
 
 
 def with_audit_defaults(
@@ -155,7 +190,10 @@ def with_audit_defaults(
     keys = [f"audit.{key}" for key in ("per_round", "alert") if key not in tables["audit"]]
     if getattr(problem, "device", None) != "auto":
         return tables, keys
-    return {**tables, "problem": {**tables["problem"], "device": "cpu"}}, [*keys, "problem.device"]
+
+    problem_on_cpu = {**tables["problem"], "device": "cpu"}
+    keys.append("problem.device")
+    return {**tables, "problem": problem_on_cpu}, keys
 
 
 def needs_commitments(state: StateLayout) -> bool:

@@ -13,13 +13,13 @@ differently (see `_comparison`) must pass any one of them:
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.random import Generator
 
 from comlad.audit._commitments import Case, SentReply, private_state, state_digest
-from comlad.audit._comparison import could_give, dense
+from comlad.audit._comparison import could_give, to_dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.errors import ConfigError, MessageError
@@ -34,11 +34,17 @@ _SHIFT = 256
 _DIRECTIONS = 4
 _MARGIN = 4
 # Beyond this magnitude the run has diverged, and one host may overflow where another does not.
-_HUGE = 1e30
+_DIVERGED = 1e30
+# The stability check before a run: its number of trials, and its shifts in units in the last place.
+_STABILITY_TRIALS = 4
+_STABILITY_SHIFT_FLOAT32 = 4
+_STABILITY_SHIFT_FLOAT64 = 2**10
 _WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
 
 
 class Verdict(NamedTuple):
+    """The result of auditing one reply."""
+
     scale: float  # S, the largest coordinate of all gradients that the server has computed
     reason: str = ""  # the fault in the reply; empty if it passed
     tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
@@ -46,13 +52,17 @@ class Verdict(NamedTuple):
     needs_after: bool = False  # the audit must be repeated with the state after the reply
 
 
-class _Computed(NamedTuple):
+class _Recomputation(NamedTuple):
     """The server's own run of one device: its input to the compressor, and its payload."""
 
     run: DeviceRound
     residual: Vector
     payload: Payload
-    largest: float  # the largest gradient coordinate
+    largest_gradient: float  # the largest magnitude of a gradient coordinate
+
+    @property
+    def has_diverged(self) -> bool:
+        return not self.largest_gradient < _DIVERGED  # also true for NaN
 
     def state_after(self, payload: Payload) -> StateVectors:
         return private_state(self.run.method.estimator, self.run.state_after(0, payload))
@@ -71,31 +81,38 @@ class Verifier:
         self._is_exact = method.state.has_optimizer
         devices = range(method.device_count)
         self._heterogeneous = devices if heterogeneous is None else heterogeneous
-        self._groups = [DeviceGroup(method, (i,), (device_key(method.seed, i),)) for i in devices]
+        self._groups: list[DeviceGroup] = []  # a group of one for each device
+        for device in devices:
+            key = device_key(method.seed, device)
+            self._groups.append(DeviceGroup(method, (device,), (key,)))
 
     @np.errstate(all="ignore")
     def verify(self, case: Case, scale: float) -> Verdict:
         """Audit a reply; `scale` is S after the earlier audits."""
-        sent = case.sent
         if not case.has_committed_states():
             return Verdict(scale, "the estimator state that it sent differs from its commitment")
         try:
-            own = self._compute(case)
+            honest = self._compute(case)
         except KeyError as error:
             if case.before is None:
                 raise
             return Verdict(scale, f"its estimator state lacks the vector {error}")
-        scale = max(scale, own.largest) if own.largest < _HUGE else scale
-        honest = own.payload
-        if _has_bytes(honest, sent) and (
-            not sent.after or state_digest(own.state_after(honest)) == sent.after
-        ):
-            return Verdict(scale)
-        expected = dense(honest, own.residual)
+        if not honest.has_diverged:
+            scale = max(scale, honest.largest_gradient)
+
+        if _has_bytes(honest.payload, case.sent):
+            committed = case.sent.after
+            if not committed or state_digest(honest.state_after(honest.payload)) == committed:
+                return Verdict(scale)
+
+        expected = to_dense(honest.payload, like=honest.residual)
         # An exact comparison applies even to huge vectors, which a forged state can cause.
         if self._is_exact or case.device not in self._heterogeneous:
-            return Verdict(scale, self._difference(case, honest, expected), expected=expected)
-        return self._compare(case, own, expected, scale) if own.largest < _HUGE else Verdict(scale)
+            reason = self._describe_mismatch(case, honest.payload, expected)
+            return Verdict(scale, reason, expected=expected)
+        if honest.has_diverged:
+            return Verdict(scale)
+        return self._compare_with_tolerance(case, honest, expected=expected, scale=scale)
 
     @np.errstate(all="ignore")
     def state_after(self, case: Case) -> StateVectors:
@@ -108,21 +125,30 @@ class Verifier:
         assignment = plan_round(self._method, initial).assignment_for([0])
         model = assignment.model.copy()
         model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
-        case = Case(0, replace(assignment, model=model), SentReply(b"", b""), {})
-        own = self._compute(case)
-        again = self._compute(case).payload
-        if not _has_bytes(own.payload, SentReply(again.value_bytes, again.index_bytes)):
+        case = Case(
+            device=0,
+            assignment=replace(assignment, model=model),
+            sent=SentReply(b"", b""),
+            known={},
+        )
+
+        honest = self._compute(case)
+        repeated = self._compute(case).payload
+        if not _has_bytes(honest.payload, SentReply(repeated.value_bytes, repeated.index_bytes)):
             message = (
                 "[audit] requires deterministic updates, but computing the same reply twice gave "
                 "different results; remove the unseeded randomness, or remove [audit]"
             )
             raise ConfigError(message, key="audit", code="conflict")
-        if self._is_exact or not own.largest < _HUGE:
+        if self._is_exact or honest.has_diverged:
             return 0.0
+
         # One stable trial is enough: a single jump of a gradient is no reason to refuse.
-        for other in islice(self._nearby(case, 4 if model.itemsize == 4 else 2**10), 4):
-            if np.abs(other.residual - own.residual).max() <= MAX_TOLERANCE * own.largest:
-                return own.largest
+        shift = _STABILITY_SHIFT_FLOAT32 if model.itemsize == 4 else _STABILITY_SHIFT_FLOAT64
+        for perturbed in islice(self._perturbed(case, shift), _STABILITY_TRIALS):
+            change = np.abs(perturbed.residual - honest.residual).max()
+            if change <= MAX_TOLERANCE * honest.largest_gradient:
+                return honest.largest_gradient
         message = (
             f"[audit] would accuse honest hosts, because rounding errors change a reply by more "
             f"than {MAX_TOLERANCE:.0%}; use fewer [local] steps, a smaller learning rate or "
@@ -135,85 +161,100 @@ class Verifier:
         compressor = self._compressor(case)
         width = self._method.width
         mask = mask_for(compressor, width, case.assignment.mask_key(0))
-        (payload,) = read_all(compressor, [(case.sent.values, case.sent.indices)], width, [mask])
-        largest = float(np.abs(payload.values).max(initial=0))  # the limit may overflow its type
+        message = (case.sent.values, case.sent.indices)
+        payload = read_all(compressor, [message], dimension=width, masks=[mask])[0]
+
+        # Compare Python floats, because the limit may overflow the payload's type.
+        largest = float(np.abs(payload.values).max(initial=0))
         if not largest <= float(np.finfo(self._method.dtype).max):
             raise MessageError("its values are not finite", key="values", code="not-finite")
         return payload
 
-    def _difference(self, case: Case, honest: Payload, expected: Vector) -> str:
+    def _describe_mismatch(self, case: Case, honest: Payload, expected: Vector) -> str:
         """The reason why a reply fails the first test."""
         if _has_bytes(honest, case.sent):
             return _WRONG_STATE
         try:
-            return _describe_difference(dense(self.read(case), expected), expected)
+            return _describe_difference(to_dense(self.read(case), expected), expected)
         except MessageError as error:
             return f"its reply is invalid: {error}"
 
-    def _compare(self, case: Case, own: _Computed, expected: Vector, scale: float) -> Verdict:
-        """Apply the second and the third test."""
-        tolerance = 2 * self._rounding * scale
+    def _compare_with_tolerance(
+        self, case: Case, honest: _Recomputation, expected: Vector, scale: float
+    ) -> Verdict:
+        """Apply the second test, and then the third with one perturbed model after another."""
+        rounding_tolerance = 2 * self._rounding * scale
         try:
             payload = self.read(case)
         except MessageError as error:
-            if not np.abs(own.residual).max() < _HUGE:
+            may_have_overflowed = not np.abs(honest.residual).max() < _DIVERGED
+            if may_have_overflowed:
                 return Verdict(scale)
-            return Verdict(scale, f"its reply is invalid: {error}", tolerance, expected)
-        after = own.state_after(payload)
+            reason = f"its reply is invalid: {error}"
+            return Verdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
+
+        expected_state = honest.state_after(payload)
         compressor = self._compressor(case)
-        # Sums with the state are rounded too. The cap keeps an inflated state from helping.
-        used = list(_results(own).values())
+        honest_vectors = _gradient_dependent_vectors(honest)
+        summands = list(honest_vectors.values())
         if case.after is not None:
-            used.append(dense(payload, expected))
-        of_state = 8 * np.finfo(expected.dtype).eps * sum(map(np.abs, used))
-        of_state = np.fmin(of_state, MAX_TOLERANCE * scale)
-        nearby = self._nearby(case, _SHIFT)
-        bound = tolerance
+            summands.append(to_dense(payload, like=expected))
+        state_rounding = _state_rounding(summands, expected.dtype, scale)
 
         def draws() -> Draws:
             return self._groups[case.device].draws(case.assignment, [0])[0]
 
+        perturbations = self._perturbed(case, _SHIFT)
+        tolerance = rounding_tolerance
         while True:
-            allowed = tolerance + of_state
-            if not could_give(compressor, own.residual, allowed, payload, draws):
-                reason = _describe_difference(dense(payload, expected), expected)
+            allowed = tolerance + state_rounding
+            if not could_give(compressor, honest.residual, allowed, sent=payload, draws=draws):
+                reason = _describe_difference(to_dense(payload, like=expected), expected)
             elif case.after is None:
-                needs_after = bool(case.sent.after) and state_digest(after) != case.sent.after
+                committed = case.sent.after
+                needs_after = bool(committed) and state_digest(expected_state) != committed
                 return Verdict(scale, tolerance=tolerance, needs_after=needs_after)
-            elif _is_near(case.after, after, allowed):
+            elif _is_near(case.after, expected_state, allowed):
                 return Verdict(scale, tolerance=tolerance)
             else:
                 reason = _WRONG_STATE
-            if (other := next(nearby, None)) is None:
-                return Verdict(scale, reason, tolerance, expected)
-            if not other.largest < _HUGE:
+
+            perturbed = next(perturbations, None)
+            if perturbed is None:
+                return Verdict(scale, reason, tolerance=tolerance, expected=expected)
+            if perturbed.has_diverged:
                 return Verdict(scale)
-            moved = _excess(_results(other), _results(own), of_state)
-            tolerance = max(tolerance, bound + _MARGIN * min(moved, scale))
+            change = _excess(_gradient_dependent_vectors(perturbed), honest_vectors, state_rounding)
+            tolerance = max(tolerance, rounding_tolerance + _MARGIN * min(change, scale))
 
-    def _compute(self, case: Case) -> _Computed:
-        state = {**(case.before or {}), **case.known}
-        run = run_devices(self._groups[case.device], case.assignment, [state])
-        residual = cast("Vector", run.residuals[0])
-        payload = cast("Payload", run.payloads[0])
-        return _Computed(run, residual, payload, float(np.abs(run.gradients[0].gradient).max()))
+    def _compute(self, case: Case) -> _Recomputation:
+        run = run_devices(self._groups[case.device], case.assignment, [_state_before(case)])
+        return _Recomputation(
+            run=run,
+            residual=cast("Vector", run.residuals[0]),
+            payload=cast("Payload", run.payloads[0]),
+            largest_gradient=float(np.abs(run.gradients[0].gradient).max()),
+        )
 
-    def _nearby(self, case: Case, shift: int) -> Iterator[_Computed]:
-        """Recompute the reply at slightly perturbed models."""
+    def _perturbed(self, case: Case, shift: int) -> Iterator[_Recomputation]:
+        """Recompute the reply at models that are `shift` units in the last place away."""
         rng = run_generator(self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round)
-        last = {**(case.before or {}), **case.known}.get(LAST_MODEL)
+        last_model = _state_before(case).get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
-            states = [case.known] * 2
-            if last is not None:
-                states = [{**case.known, LAST_MODEL: each} for each in _shifted(last, shift, rng)]
+            if last_model is None:
+                known_states = [case.known, case.known]
+            else:
+                last_models = _shifted(last_model, shift, rng)
+                known_states = [{**case.known, LAST_MODEL: model} for model in last_models]
+
             models = _shifted(case.assignment.model, shift, rng)
-            for model, known in zip(models, states, strict=True):
+            for model, known in zip(models, known_states, strict=True):
                 assignment = replace(case.assignment, model=model)
                 yield self._compute(replace(case, assignment=assignment, known=known))
 
     def _compressor(self, case: Case) -> Compressor:
-        plan = case.assignment
-        return self._method.compressors(plan.full_round, plan.starts_fresh())[0]
+        assignment = case.assignment
+        return self._method.compressors(assignment.full_round, assignment.starts_fresh())[0]
 
 
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:
@@ -221,22 +262,41 @@ def _has_bytes(payload: Payload, sent: SentReply) -> bool:
     return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
 
 
-def _results(computed: _Computed) -> StateVectors:
-    """The vectors that depend on gradients."""
-    state = {name: vector for name, vector in computed.run.pending[0].items() if name != LAST_MODEL}
-    return state | {"": computed.residual}
+def _state_before(case: Case) -> StateVectors:
+    """The device's whole state before the round: its private part, and the server's copy."""
+    private = case.before or {}
+    return {**private, **case.known}
 
 
-def _is_near(sent: StateVectors, own: StateVectors, allowed: Vector) -> bool:
+def _gradient_dependent_vectors(computed: _Recomputation) -> StateVectors:
+    """The new state without the last model, and the compressor's input under the empty name."""
+    vectors = dict(computed.run.pending[0])
+    vectors.pop(LAST_MODEL, None)
+    vectors[""] = computed.residual
+    return vectors
+
+
+def _state_rounding(summands: list[Vector], dtype: np.dtype[Any], scale: float) -> Vector:
+    """A bound on the rounding error in each coordinate of sums that involve the state."""
+    bound = 8 * np.finfo(dtype).eps * sum(np.abs(vector) for vector in summands)
+    # The cap keeps a device from widening its tolerance with an inflated state.
+    return np.asarray(np.fmin(bound, MAX_TOLERANCE * scale))
+
+
+def _is_near(sent: StateVectors, expected: StateVectors, allowed: Vector) -> bool:
     # The model must be exact: with a huge one a device could widen its tolerance in every round.
-    has_model = np.array_equal(sent.get(LAST_MODEL, ()), own.get(LAST_MODEL, ()))
-    return has_model and sent.keys() == own.keys() and _excess(sent, own, allowed) <= 0
+    if not np.array_equal(sent.get(LAST_MODEL, ()), expected.get(LAST_MODEL, ())):
+        return False
+    return sent.keys() == expected.keys() and _excess(sent, expected, allowed) <= 0
 
 
-def _excess(one: StateVectors, other: StateVectors, allowed: Vector) -> float:
+def _excess(state: StateVectors, reference: StateVectors, allowed: Vector) -> float:
     """The largest amount by which the difference in a coordinate exceeds `allowed`."""
-    excesses = (np.abs(one[name] - other[name]) - allowed for name in one)
-    return max((float(each.max()) for each in excesses), default=0)
+    excesses = []
+    for name, vector in state.items():
+        excess = np.abs(vector - reference[name]) - allowed
+        excesses.append(float(excess.max()))
+    return max(excesses, default=0)
 
 
 def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]:
@@ -246,7 +306,8 @@ def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]
     """
     bits = model.view(f"i{model.itemsize}")
     magnitudes = np.abs(model)
-    movable = rng.permutation(np.flatnonzero((magnitudes > 1 / _HUGE) & (magnitudes < _HUGE)))
+    is_movable = (magnitudes > 1 / _DIVERGED) & (magnitudes < _DIVERGED)
+    movable = rng.permutation(np.flatnonzero(is_movable))
     steps = np.zeros_like(bits)
     half = max(len(movable) // 2, 1)
     steps[movable[:half]] = shift
@@ -259,15 +320,18 @@ def _describe_difference(sent: Vector, honest: Vector) -> str:
         return "its reply is all zeros, but the honest one is not"
     if not honest.any():
         return "the honest reply is all zeros, but its reply is not"
+
     sent = sent.astype(np.float64)
     honest = honest.astype(np.float64)
+    norm = np.hypot.reduce  # does not overflow, unlike a sum of squares
     factor = float(sent @ honest / (honest @ honest))
-    norm = np.hypot.reduce
-    if norm(sent - factor * honest) < 1e-3 * norm(sent) and abs(factor - 1) > 0.01:
+    is_multiple = norm(sent - factor * honest) < 1e-3 * norm(sent)
+    if is_multiple and abs(factor - 1) > 0.01:
         return f"its reply is {factor:.4g} times the honest one"
-    distance = norm(sent - honest) / norm(honest)
-    if not distance:
+
+    relative_distance = norm(sent - honest) / norm(honest)
+    if relative_distance == 0:
         return "its reply has the honest values, but not the honest bytes"
-    if distance > 9:
+    if relative_distance > 9:  # a percentage would be hard to read
         return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
-    return f"its reply differs from the honest one by {100 * distance:.3g}% in norm"
+    return f"its reply differs from the honest one by {100 * relative_distance:.3g}% in norm"
