@@ -1,7 +1,11 @@
-"""Compressors C(·) for the updates that devices send, and their wire formats."""
+"""Compressors C(·) for the updates that devices send, and their wire formats.
+
+Read `_protocol.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
+the bytes of a payload on the server. Quantizers shorten every value, sparsifiers drop coordinates,
+and `_chain.py` combines the two. The built-in compressors are selected by kind from `COMPRESSORS`.
+"""
 
 from comlad.compression._chain import (
-    Chain,
     chain_compressors,
     chain_stages,
     exact_stages,
@@ -33,13 +37,11 @@ from comlad.config import Registry
 __all__ = [
     "COMPRESSORS",
     "Buffer",
-    "Chain",
     "ChunkQuantization",
     "Compressor",
     "Draws",
     "HasErrorBounds",
     "Identity",
-    "Natural",
     "Payload",
     "Qsgd",
     "RandomSparsification",

@@ -35,6 +35,8 @@ from comlad.errors import ConfigError
 
 # Weakest first.
 _PRESERVED: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
+# The vector length at which `keep_for_bits` evaluates sizes, so that fixed costs are negligible.
+_LARGE_DIMENSION = 10**7
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +63,9 @@ class Chain:
 
     @property
     def preserves(self) -> Preserved:
-        return min(map(preserved_structure, chain_stages(self)), key=_PRESERVED.index)
+        first = preserved_structure(self.first)
+        second = preserved_structure(self.second)
+        return min(first, second, key=_PRESERVED.index)
 
     @property
     def parts(self) -> int:
@@ -83,9 +87,14 @@ class Chain:
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
         if isinstance(self.first, BaseSparsifier) and is_batched(self.first, "compress"):
-            return self.first.compress_batch(vectors, draws, self._compress_values)
-        sparse = map(self.first.compress, vectors, draws)  # lazy, to keep the order of draws
-        return list(map(self._compress_values, sparse, draws))
+            return self.first.compress_batch(vectors, draws, second_stage=self._compress_values)
+
+        # Each device runs both stages before the next one starts, because they share a generator.
+        payloads = []
+        for vector, device_draws in zip(vectors, draws, strict=True):
+            sparse = self.first.compress(vector, device_draws)
+            payloads.append(self._compress_values(sparse, device_draws))
+        return payloads
 
     def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
@@ -96,30 +105,34 @@ class Chain:
                 key="compressor",
                 code="conflict",
             )
-        return Payload(dense.values, dense.value_bytes, sparse.indices, sparse.index_bytes)
+        return Payload(
+            dense.values, dense.value_bytes, indices=sparse.indices, index_bytes=sparse.index_bytes
+        )
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
     def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
         count = self.first.kept_count(dimension)
-        values, codes = zip(*sent, strict=True)
-        dense = [self.second.read(data, b"", count, None).values for data in values]
-        kept = read_all_indices(self.first, codes, dimension, masks)
-        for numbers in dense:
-            Payload(numbers, b"").check(count)
-        return list(map(Payload, dense, values, kept, codes))
+        value_bytes, index_bytes = zip(*sent, strict=True)
+        values = [self.second.read(data, b"", count, None).values for data in value_bytes]
+        indices = read_all_indices(self.first, index_bytes, dimension, masks)
+        for row in values:
+            Payload(row, b"").check(count)  # a custom second stage may return the wrong length
+        return list(map(Payload, values, value_bytes, indices, index_bytes))
 
     def max_bytes(self, dimension: int) -> int:
-        values = self.second.max_bytes(self.first.kept_count(dimension))
-        return self.first.max_index_bytes(dimension) + values
+        value_bytes = self.second.max_bytes(self.first.kept_count(dimension))
+        return self.first.max_index_bytes(dimension) + value_bytes
 
     def delta(self, dimension: int) -> float | None:
         if not (isinstance(self.first, HasErrorBounds) and isinstance(self.second, HasErrorBounds)):
             return None
         delta1 = self.first.delta(dimension)
         delta2 = self.second.delta(self.first.kept_count(dimension))
-        return None if delta1 is None or delta2 is None else (1 + delta1) * (1 + delta2) - 1
+        if delta1 is None or delta2 is None:
+            return None
+        return (1 + delta1) * (1 + delta2) - 1
 
     def alpha(self, dimension: int) -> float | None:
         if not (isinstance(self.first, HasErrorBounds) and isinstance(self.second, HasErrorBounds)):
@@ -128,15 +141,17 @@ class Chain:
             return alpha_from_delta(self.delta(dimension))
         alpha1 = self.first.alpha(dimension)
         alpha2 = self.second.alpha(self.first.kept_count(dimension))
-        return None if alpha1 is None or alpha2 is None else alpha1 * alpha2
+        if alpha1 is None or alpha2 is None:
+            return None
+        return alpha1 * alpha2
 
     def payload_bits(self, dimension: int) -> float:
         count = self.first.kept_count(dimension)
         if isinstance(self.second, HasErrorBounds):
-            values = self.second.payload_bits(count)
+            value_bits = self.second.payload_bits(count)
         else:
-            values = 8 * self.second.max_bytes(count)
-        return self.first.index_bits(dimension) + values
+            value_bits = 8 * self.second.max_bytes(count)
+        return self.first.index_bits(dimension) + value_bits
 
 
 def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
@@ -149,6 +164,7 @@ def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
         )
     if len(stages) == 1:
         return stages[0]
+
     first, second = stages
     if not isinstance(first, Sparsifier):
         hint = "use random-sparsification, round-robin or top-k"
@@ -174,10 +190,10 @@ def exact_stages(compressor: Compressor, dimension: int) -> list[Compressor]:
 
     Devices in other languages may round a fraction differently, or confuse 1.0 (all) with 1.
     """
-    first, *second = chain_stages(compressor)
+    first, *later_stages = chain_stages(compressor)
     if isinstance(first, BaseSparsifier):
         first = replace(cast("Any", first), keep=first.kept_count(dimension))
-    return [first, *second]
+    return [first, *later_stages]
 
 
 def keep_for_bits(bits: float, compressor: Compressor) -> float:
@@ -188,17 +204,19 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     ignored. Raises ConfigError otherwise, or if `bits` is not positive.
     """
     require(0 < bits < inf, "bits", bits, "must be a positive number")
-    first, *second = chain_stages(compressor)
+    first, *later_stages = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
         raise invalid("kind", _kind_of(first), "must be a sparsifier")
-    values = second[0] if second else Identity(first.dtype)
-    length = 10**7
+    value_stage = later_stages[0] if later_stages else Identity(first.dtype)
+    sends_indices = mask_scope(compressor) == "none"
 
-    def size(count: int) -> float:
-        indices = mean_index_bits(length, count) if mask_scope(compressor) == "none" else 0
-        return 8 * values.max_bytes(count) + indices
+    def payload_bits(count: int) -> float:
+        index_bits = mean_index_bits(_LARGE_DIMENSION, count) if sends_indices else 0
+        return 8 * value_stage.max_bytes(count) + index_bits
 
-    return max(bisect_right(range(1, length + 1), bits * length, key=size), 1) / length
+    counts = range(1, _LARGE_DIMENSION + 1)
+    largest_count = bisect_right(counts, bits * _LARGE_DIMENSION, key=payload_bits)
+    return max(largest_count, 1) / _LARGE_DIMENSION
 
 
 def _conflict(problem: str, key: str) -> ConfigError:

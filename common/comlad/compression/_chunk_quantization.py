@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._protocol import Buffer, Draws, Payload, Preserved, malformed, not_finite
-from comlad.compression._quantizers import Quantizer, require_zero_padding
+from comlad.compression._quantizers import Quantizer, ceil_div, require_zero_padding
 from comlad.config import require
 from comlad.process.memory import recycled
 
@@ -18,7 +18,8 @@ _Bytes = NDArray[np.uint8]
 
 # The number of values processed per step, so that temporaries stay in the CPU cache.
 _BLOCK = 2**16
-_INFINITY = 0x7F80  # as bfloat16; NaN and all negative numbers have larger codes
+_INFINITY_CODE = 0x7F80  # as bfloat16; NaN and all negative numbers have larger codes
+_SCALE_ROUNDING = 0.98  # the factor by which rounding a and s can reduce α
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,21 +64,24 @@ class ChunkQuantization(Quantizer):
             floats = chunks.astype(np.float32, copy=False)
             codes = (floats < 0).view(np.uint8)
             if self.bits == 1:
-                _write_scale(np.einsum("ij->i", np.abs(floats)) / floats.shape[1], scales[:, 0])
+                mean_magnitudes = np.einsum("ij->i", np.abs(floats)) / floats.shape[1]
+                _write_scale(mean_magnitudes, out=scales[:, 0])
             else:
-                codes *= np.uint8(self._top + 1)
+                codes *= np.uint8(self._top_level + 1)  # moves the sign above the bits of the level
                 codes |= self._levels(np.abs(floats), scales)
             packed[:] = _pack(codes.reshape(-1), self.bits)
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         octets = np.frombuffer(data, np.uint8)
-        largest = octets[: self._scale_bytes(dimension)].view("<u2").max(keepdims=True, initial=0)
-        if largest[0] >= _INFINITY:
-            scale = _as_floats(largest)[0]
+        scale_codes = octets[: self._scale_bytes(dimension)].view("<u2")
+        largest_code = scale_codes.max(keepdims=True, initial=0)
+        if largest_code[0] >= _INFINITY_CODE:
+            scale = _as_floats(largest_code)[0]
             if not np.isfinite(scale):
                 raise not_finite("a scale", scale)
             raise malformed(f"a scale must not be negative, but is {scale}")
+
         require_zero_padding(data, dimension * self.bits)
         return self._decode(octets, dimension)
 
@@ -85,21 +89,25 @@ class ChunkQuantization(Quantizer):
         return 8 * self._scale_bytes(dimension) + dimension * self.bits
 
     def alpha(self, dimension: int) -> float:
-        others = min(self.chunk, dimension) - 1
-        return 0.98 / (1 + (others if self.bits <= 2 else others / (2 * self._top) ** 2))
+        chunk = min(self.chunk, dimension)
+        if self.bits <= 2:
+            return _SCALE_ROUNDING / chunk
+        return _SCALE_ROUNDING / (1 + (chunk - 1) / (2 * self._top_level) ** 2)
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
         """The scales a and s of a valid payload, one row per chunk; only a with 1 bit."""
-        codes = np.frombuffer(values, "<u2", self._scale_bytes(dimension) // 2)
-        return _as_floats(codes).reshape(-(-dimension // self.chunk), -1)
+        codes = np.frombuffer(values, "<u2", count=self._scale_bytes(dimension) // 2)
+        chunk_count = ceil_div(dimension, self.chunk)
+        return _as_floats(codes).reshape(chunk_count, -1)
 
     @property
-    def _top(self) -> int:
+    def _top_level(self) -> int:
         """The highest level, J."""
-        return (1 << self.bits - 1) - 1
+        return (1 << (self.bits - 1)) - 1
 
     def _scale_bytes(self, dimension: int) -> int:
-        return -(-dimension // self.chunk) * (2 if self.bits == 1 else 4)
+        bytes_per_chunk = 2 if self.bits == 1 else 4
+        return ceil_div(dimension, self.chunk) * bytes_per_chunk
 
     def _blocks(
         self, vector: NDArray[Any], data: _Bytes
@@ -109,62 +117,74 @@ class ChunkQuantization(Quantizer):
         for start, chunks in chunk_rows(vector, self.chunk):
             end = start + chunks.size
             scales = data[self._scale_bytes(start) : self._scale_bytes(end)].view("<u2")
-            packed = codes[start * self.bits // 8 : -(-end * self.bits // 8)]
+            packed = codes[start * self.bits // 8 : ceil_div(end * self.bits, 8)]
             yield chunks, scales.reshape(len(chunks), -1), packed
 
     def _levels(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
         """Write a and s of each row into `scales`, and return j. Overwrites the magnitudes."""
         if self.bits == 2:
-            is_large, low, high = _two_means(magnitudes)
-            _write_scale(high - _write_scale(low, scales[:, 0]), scales[:, 1])
+            is_large, small_mean, large_mean = _two_means(magnitudes)
+            offset = _write_scale(small_mean, out=scales[:, 0])
+            _write_scale(large_mean - offset, out=scales[:, 1])
             return is_large.view(np.uint8)
-        low = _write_scale(magnitudes.min(axis=1), scales[:, 0])
-        step = _write_scale((magnitudes.max(axis=1) - low) / self._top, scales[:, 1])
-        magnitudes -= low[:, None]
-        magnitudes /= np.where(step > 0, step, np.float32(1))[:, None]
-        levels: _Floats = np.rint(magnitudes, out=magnitudes).clip(0, self._top, out=magnitudes)
+
+        offset = _write_scale(magnitudes.min(axis=1), out=scales[:, 0])
+        spread = magnitudes.max(axis=1) - offset
+        step = _write_scale(spread / self._top_level, out=scales[:, 1])
+
+        levels = magnitudes  # computed in place
+        levels -= offset[:, None]
+        levels /= np.where(step > 0, step, np.float32(1))[:, None]
+        np.rint(levels, out=levels)
+        levels.clip(0, self._top_level, out=levels)
         return levels.astype(np.uint8)
 
     @np.errstate(all="ignore")  # the server rejects non-finite values
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
         """Compute ±a ± j s. Both products are exact, so a fused multiply-add changes nothing."""
         vector = recycled(dimension, np.float32)
-        (signs, levels) = _tables(self.bits)
-        for chunks, scales, packed in self._blocks(vector, data):
-            floats = _as_floats(scales)
-            rows = packed.astype(np.intp)
-            np.multiply(_look_up(signs, rows, chunks), floats[:, :1], out=chunks)
+        sign_table, level_table = _tables(self.bits)
+        for chunks, scale_codes, packed in self._blocks(vector, data):
+            scales = _as_floats(scale_codes)
+            octets = packed.astype(np.intp)
+            np.multiply(_look_up(sign_table, octets, like=chunks), scales[:, :1], out=chunks)
             if self.bits > 1:
-                steps = _look_up(levels, rows, chunks)
-                steps *= floats[:, 1:]
-                chunks += steps  # noqa: PLW2901  # in place
+                steps = _look_up(level_table, octets, like=chunks)
+                steps *= scales[:, 1:]
+                np.add(chunks, steps, out=chunks)
         return vector
 
 
 def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
     """Yield (start index, block of chunks as rows). A shorter last chunk is a block of its own."""
-    whole = len(vector) - len(vector) % chunk
-    step = max(_BLOCK // chunk, 1) * chunk
-    for start in range(0, whole, step):
-        yield start, vector[start : min(start + step, whole)].reshape(-1, chunk)
-    if whole < len(vector):
-        yield whole, vector[None, whole:]
+    full_chunks_end = len(vector) - len(vector) % chunk
+    block_size = max(_BLOCK // chunk, 1) * chunk
+    for start in range(0, full_chunks_end, block_size):
+        end = min(start + block_size, full_chunks_end)
+        yield start, vector[start:end].reshape(-1, chunk)
+    if full_chunks_end < len(vector):
+        yield full_chunks_end, vector[None, full_chunks_end:]
 
 
 def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:
     """Split each row at its root mean square; return the upper mask and the mean of each side."""
     # einsum adds short rows three times as fast as sum.
     length = magnitudes.shape[1]
-    limit = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
-    if (extreme := (limit < 1e-18) | (limit == np.inf)).any():  # the squares do not fit float32
-        limit[extreme] = np.sqrt(np.square(magnitudes[extreme], dtype=np.float64).mean(axis=1))
-    is_large = magnitudes > limit[:, None]
-    large = is_large.astype(np.float32)
-    count = np.einsum("ij->i", large)
-    high = np.einsum("ij,ij->i", large, magnitudes) / np.maximum(count, 1)
-    small = np.subtract(1, large, out=large)
-    low = np.einsum("ij,ij->i", small, magnitudes) / np.maximum(length - count, 1)
-    return is_large, low, np.maximum(low, high)
+    rms = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
+    needs_float64 = (rms < 1e-18) | (rms == np.inf)  # the squares do not fit float32
+    if needs_float64.any():
+        squares = np.square(magnitudes[needs_float64], dtype=np.float64)
+        rms[needs_float64] = np.sqrt(squares.mean(axis=1))
+
+    is_large = magnitudes > rms[:, None]
+    weights = is_large.astype(np.float32)
+    large_count = np.einsum("ij->i", weights)
+    large_mean = np.einsum("ij,ij->i", weights, magnitudes) / np.maximum(large_count, 1)
+
+    np.subtract(1, weights, out=weights)  # now selects the small magnitudes
+    small_count = length - large_count
+    small_mean = np.einsum("ij,ij->i", weights, magnitudes) / np.maximum(small_count, 1)
+    return is_large, small_mean, np.maximum(small_mean, large_mean)
 
 
 def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
@@ -174,6 +194,7 @@ def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
 
 
 def _as_floats(scales: NDArray[np.uint16]) -> _Floats:
+    """Convert bfloat16 codes to float32."""
     return (scales.astype(np.uint32) << 16).view(np.float32)
 
 
@@ -181,24 +202,34 @@ def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
     """Pack codes like `pack_codes`, but into an array and ten times as fast."""
     if width == 1:
         return np.packbits(codes, bitorder="little")
-    count = 8 // width
-    if len(codes) % count:
-        codes = np.append(codes, np.zeros(-len(codes) % count, np.uint8))
-    # Each byte of a word holds one code. One multiplication packs them all into the top byte.
-    factor = sum(1 << 8 * (count - 1 - place) + width * place for place in range(count))
-    words: NDArray[Any] = codes.view(f"<u{count}") * factor
-    words >>= 8 * (count - 1)
+
+    codes_per_byte = 8 // width
+    padding = -len(codes) % codes_per_byte
+    if padding:
+        codes = np.append(codes, np.zeros(padding, np.uint8))
+
+    # Each byte of a word holds one code. One multiplication packs them all into the top byte: it
+    # moves the code at bit 8 · place to bit `top_byte` + width · place.
+    top_byte = 8 * (codes_per_byte - 1)
+    factor = sum(1 << (top_byte + (width - 8) * place) for place in range(codes_per_byte))
+    words: NDArray[Any] = codes.view(f"<u{codes_per_byte}") * factor
+    words >>= top_byte
     return words
 
 
 @cache
 def _tables(width: int) -> tuple[_Floats, _Floats]:
     """Lookup tables from a byte to ±1 and ±j of its codes, both of shape (256, 8 / width)."""
-    codes = np.arange(256)[:, None] >> np.arange(0, 8, width) & (1 << width) - 1
-    is_negative, levels = np.divmod(codes, 1 << width - 1)
-    signs = (1 - 2 * is_negative).astype(np.float32)
+    octets = np.arange(256)[:, None]
+    shifts = np.arange(0, 8, width)
+    codes = (octets >> shifts) & ((1 << width) - 1)
+    sign_bit = 1 << (width - 1)
+    is_negative, levels = np.divmod(codes, sign_bit)
+    signs = np.where(is_negative, -1, 1).astype(np.float32)
     return signs, signs * levels.astype(np.float32)
 
 
-def _look_up(table: _Floats, rows: NDArray[np.intp], like: _Floats) -> _Floats:
-    return table.take(rows, axis=0, mode="wrap").reshape(-1)[: like.size].reshape(like.shape)
+def _look_up(table: _Floats, octets: NDArray[np.intp], like: _Floats) -> _Floats:
+    """Decode bytes with a table, drop the padding, and return the shape of `like`."""
+    values = table.take(octets, axis=0, mode="wrap").reshape(-1)
+    return values[: like.size].reshape(like.shape)

@@ -42,19 +42,23 @@ class Identity(Quantizer):
 
     @property
     def preserves(self) -> Preserved:
-        return FLOAT_TYPES[self.dtype or "float64"].preserves
+        return self._format.preserves
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        return FLOAT_TYPES[self.dtype or "float64"].write(vector, draws)
+        return self._format.write(vector, draws)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        return FLOAT_TYPES[self.dtype or "float64"].read(data)
+        return self._format.read(data)
 
     def _bits(self, dimension: int) -> int:
-        return 8 * FLOAT_TYPES[self.dtype or "float64"].size(dimension)
+        return 8 * self._format.size(dimension)
 
     def delta(self, dimension: int) -> float:
-        return FLOAT_TYPES[self.dtype or "float64"].delta
+        return self._format.delta
+
+    @property
+    def _format(self) -> "_NativeFloat | _Float16 | _Bfloat16":
+        return FLOAT_TYPES[self.dtype or "float64"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,28 +81,36 @@ class Natural(Quantizer):
     dtype: Literal["float32", "float64"] = "float32"
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
-        smallest = np.finfo(self.dtype).minexp
-        largest = np.finfo(self.dtype).maxexp - 1
+        min_exponent = np.finfo(self.dtype).minexp
+        max_exponent = np.finfo(self.dtype).maxexp - 1
         magnitudes = np.abs(vector.astype(np.float64, copy=False))
-        too_large = ~(magnitudes <= 2.0**largest)  # includes NaN
-        magnitudes[too_large] = 0
+        is_too_large = ~(magnitudes <= 2.0**max_exponent)  # includes NaN
+        magnitudes[is_too_large] = 0
+
         uniforms = draws.rng.random(len(vector))
         mantissas, exponents = np.frexp(magnitudes)  # mantissas in [1/2, 1)
-        up = uniforms < 2 * mantissas - 1
-        powers = np.ldexp(1.0, exponents - 1 + up)
-        small = magnitudes < 2.0**smallest
-        powers[small] = (uniforms[small] < np.ldexp(magnitudes[small], -smallest)) * 2.0**smallest
-        powers[too_large] = np.inf
+        rounds_up = uniforms < 2 * mantissas - 1
+        powers = np.ldexp(1.0, exponents - 1 + rounds_up)
+
+        smallest_power = 2.0**min_exponent
+        is_tiny = magnitudes < smallest_power
+        tiny_rounds_up = uniforms[is_tiny] < np.ldexp(magnitudes[is_tiny], -min_exponent)
+        powers[is_tiny] = np.where(tiny_rounds_up, smallest_power, 0.0)
+        powers[is_too_large] = np.inf
+
         values = (np.copysign(powers, vector) + 0.0).astype(self.dtype)  # −0 becomes 0
-        codes = values.view(f"u{values.itemsize}") >> 8 * values.itemsize - self._width
+        mantissa_bits = 8 * values.itemsize - self._width
+        codes = values.view(f"u{values.itemsize}") >> mantissa_bits
         return Payload(values, pack_codes(codes.astype(np.uint16), self._width))
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         codes = unpack_codes(data, dimension, self._width)
-        size = np.dtype(self.dtype).itemsize
         largest_magnitude(codes, self._width)  # rejects −0
-        floats = codes.astype(f"u{size}") << 8 * size - self._width
-        return np.asarray(floats.view(self.dtype))
+
+        itemsize = np.dtype(self.dtype).itemsize
+        mantissa_bits = 8 * itemsize - self._width
+        bit_patterns = codes.astype(f"u{itemsize}") << mantissa_bits
+        return np.asarray(bit_patterns.view(self.dtype))
 
     def _bits(self, dimension: int) -> int:
         return dimension * self._width
@@ -111,7 +123,7 @@ class Natural(Quantizer):
         return 1 + np.finfo(self.dtype).nexp  # the sign and the exponent
 
 
-class _Floats:
+class _NativeFloat:
     """float64 or float32, rounded to nearest. δ ignores the rounding error."""
 
     delta = 0.0
@@ -125,8 +137,9 @@ class _Floats:
 
     def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
         values = np.ascontiguousarray(vector, self._dtype)
-        is_short = values.nbytes <= _SHORT_BYTES
-        return Payload(values, values.tobytes() if is_short else values.view(np.uint8).data)
+        if values.nbytes <= _SHORT_BYTES:
+            return Payload(values, values.tobytes())
+        return Payload(values, values.view(np.uint8).data)
 
     def read(self, data: Buffer) -> NDArray[Any]:
         return np.frombuffer(data, self._dtype)
@@ -143,8 +156,8 @@ class _Float16:
     delta = 2.0**-22
     # The range of e: from mapping the smallest float16 to the smallest float64, up to the largest
     # e at which every float16 still fits into a float64.
-    _LOWEST = -1050
-    _HIGHEST = 1008
+    _MIN_EXPONENT = -1050
+    _MAX_EXPONENT = 1008
 
     def size(self, count: int) -> int:
         return 2 + 2 * count
@@ -153,28 +166,40 @@ class _Float16:
         largest = float(np.abs(vector).max())
         exponent = 0
         if isfinite(largest):
-            if largest:
-                exponent = min(max(frexp(largest)[1] - 15, self._LOWEST), self._HIGHEST)
-            multiples, exponents = _round_stochastically(vector, draws.rng, 11, exponent - 24)
+            if largest > 0:
+                _, largest_exponent = frexp(largest)
+                exponent = largest_exponent - 15  # scales the largest value to below 2^15
+                exponent = min(max(exponent, self._MIN_EXPONENT), self._MAX_EXPONENT)
+            # float16 has 11 significant bits, and its smallest positive value is 2^-24.
+            multiples, exponents = _round_stochastically(
+                vector, draws.rng, significant_bits=11, min_exponent=exponent - 24
+            )
             exponents -= exponent
             halves = np.ldexp(multiples, exponents, out=multiples).astype("<f2")
         else:
             halves = np.full(len(vector), np.nan, "<f2")
+
         data = exponent.to_bytes(2, "little", signed=True) + halves.tobytes()
         return Payload(halves.astype(np.float64) * ldexp(1, exponent), data)
 
     def read(self, data: Buffer) -> NDArray[Any]:
         exponent = int.from_bytes(data[:2], "little", signed=True)
-        if not self._LOWEST <= exponent <= self._HIGHEST:
-            raise malformed(f"the exponent {exponent} is outside {self._LOWEST} to {self._HIGHEST}")
+        if not self._MIN_EXPONENT <= exponent <= self._MAX_EXPONENT:
+            raise malformed(
+                f"the exponent {exponent} is outside {self._MIN_EXPONENT} to {self._MAX_EXPONENT}"
+            )
+
         halves = np.frombuffer(data, "<f2", offset=2)
-        largest = float(np.uint16(largest_magnitude(halves.view("<u2"), 16)).view(np.float16))
+        largest_code = largest_magnitude(halves.view("<u2"), width=16)
+        largest = float(np.uint16(largest_code).view(np.float16))
         if not isfinite(largest):
             raise not_finite("the largest value", largest)
-        if not largest and exponent:
+        if largest == 0 and exponent != 0:
             raise malformed(f"the exponent of an all-zero vector must be 0, but is {exponent}")
-        is_small = 0 < largest < 2**14 and exponent > self._LOWEST
-        if is_small or (largest > 2**15 and exponent < self._HIGHEST):
+
+        is_too_small = 0 < largest < 2**14 and exponent > self._MIN_EXPONENT
+        is_too_large = largest > 2**15 and exponent < self._MAX_EXPONENT
+        if is_too_small or is_too_large:
             raise malformed(f"the largest float16 must be from 2^14 to 2^15, but is {largest}")
         return halves.astype(np.float64) * ldexp(1, exponent)
 
@@ -193,9 +218,12 @@ class _Bfloat16:
         return 2 * count
 
     def write(self, vector: NDArray[Any], draws: Draws) -> Payload:
-        multiples, exponents = _round_stochastically(vector, draws.rng, 8, -133)
+        multiples, exponents = _round_stochastically(
+            vector, draws.rng, significant_bits=8, min_exponent=-133
+        )
         values = np.ldexp(multiples, exponents, out=multiples).astype(np.float32)
-        return Payload(values, (values.view(np.uint32) >> 16).astype("<u2").tobytes())
+        upper_halves = (values.view(np.uint32) >> 16).astype("<u2")
+        return Payload(values, upper_halves.tobytes())
 
     def read(self, data: Buffer) -> NDArray[Any]:
         codes = np.frombuffer(data, "<u2")
@@ -203,25 +231,25 @@ class _Bfloat16:
         return (codes.astype(np.uint32) << 16).view(np.float32)
 
 
-FLOAT_TYPES: dict[ValueType, _Floats | _Float16 | _Bfloat16] = {
-    "float64": _Floats("<f8", "linearity"),
-    "float32": _Floats("<f4", "equality"),
+FLOAT_TYPES: dict[ValueType, _NativeFloat | _Float16 | _Bfloat16] = {
+    "float64": _NativeFloat("<f8", "linearity"),
+    "float32": _NativeFloat("<f4", "equality"),
     "float16": _Float16(),
     "bfloat16": _Bfloat16(),
 }
 
 
 def _round_stochastically(
-    vector: NDArray[np.float64], rng: Generator, significant: int, smallest: int
+    vector: NDArray[np.float64], rng: Generator, significant_bits: int, min_exponent: int
 ) -> tuple[NDArray[np.float64], NDArray[np.int32]]:
     """Integers m and exponents e such that m · 2^e equals the vector in expectation.
 
-    2^e is the spacing of numbers with `significant` bits, but at least 2^smallest.
+    2^e is the spacing of numbers with `significant_bits` bits, but e is at least `min_exponent`.
     """
     # In place: allocating another array of this length costs as much as all the arithmetic.
     fractions, exponents = np.frexp(vector)
-    exponents -= significant
-    np.maximum(exponents, smallest, out=exponents)
+    exponents -= significant_bits
+    np.maximum(exponents, min_exponent, out=exponents)
     np.ldexp(vector, -exponents, out=fractions)
     multiples = np.floor(fractions)
     fractions -= multiples

@@ -74,17 +74,21 @@ def check_indices(indices: Indices, count: int, dimension: int) -> None:
     if len(indices) != count:
         message = f"got {len(indices)} indices for {count} values"
         raise MessageError(message, key="indices", code="wrong-size")
-    # A sparse aggregator would count a repeated index as several devices.
-    if count and (
-        indices[0] < 0 or indices[-1] >= dimension or 0 in (indices[1:] > indices[:-1]).tobytes()
-    ):
+    if count == 0:
+        return
+
+    is_in_range = indices[0] >= 0 and indices[-1] < dimension
+    # A sparse aggregator would count a repeated index as several devices. Searching the bytes for
+    # a False is faster than `all()` on short arrays.
+    is_ascending = 0 not in (indices[1:] > indices[:-1]).tobytes()
+    if not (is_in_range and is_ascending):
         message = f"indices must be strictly ascending, from 0 to {dimension - 1}"
         raise MessageError(message, key="indices")
 
 
-def wrong_size(field: str, found: int, expected: int) -> MessageError:
+def wrong_size(field: str, actual: int, expected: int) -> MessageError:
     """The error for a message whose "values" or "indices" have the wrong number of bytes."""
-    message = f"expected {expected} bytes of {field}, but got {found}"
+    message = f"expected {expected} bytes of {field}, but got {actual}"
     return MessageError(message, key=field, code="wrong-size")
 
 
@@ -94,6 +98,7 @@ def malformed(problem: str) -> MessageError:
 
 
 def not_finite(name: str, value: float) -> MessageError:
+    """The error for a scale or value that is NaN or infinite."""
     return MessageError(f"{name} must be finite, but is {value}", key="values", code="not-finite")
 
 
@@ -209,12 +214,16 @@ def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    if not (len(vectors) and is_batched(compressor, "compress")):
+    if len(vectors) == 0 or not is_batched(compressor, "compress"):
         return list(map(compressor.compress, vectors, draws))
-    compress = cast("Any", compressor).compress_batch
-    size = _BATCH_COORDINATES // len(vectors[0]) or 1
-    batches = (slice(start, start + size) for start in range(0, len(vectors), size))
-    return [payload for batch in batches for payload in compress(vectors[batch], draws[batch])]
+
+    compress_batch = cast("Any", compressor).compress_batch
+    batch_size = max(_BATCH_COORDINATES // len(vectors[0]), 1)
+    payloads: list[Payload] = []
+    for start in range(0, len(vectors), batch_size):
+        end = start + batch_size
+        payloads.extend(compress_batch(vectors[start:end], draws[start:end]))
+    return payloads
 
 
 def read_all(
@@ -227,10 +236,12 @@ def read_all(
     """
     if messages and is_batched(compressor, "read"):
         return list(cast("Any", compressor).read_batch(messages, dimension, masks))
+
     payloads = []
     for (values, indices), mask in zip(messages, masks, strict=True):
-        payloads.append(compressor.read(values, indices, dimension, mask))
-        payloads[-1].check(dimension)
+        payload = compressor.read(values, indices, dimension, mask)
+        payload.check(dimension)
+        payloads.append(payload)
     return payloads
 
 
@@ -244,7 +255,8 @@ def is_batched(compressor: object, method: str) -> bool:
 
 @cache  # the server asks for every reply
 def _has_batch_method(cls: type, method: str) -> bool:
-    return hasattr(cls, f"{method}_batch") and not replaces_only(cls, method, f"{method}_batch")
+    batch_method = f"{method}_batch"
+    return hasattr(cls, batch_method) and not replaces_only(cls, method, batch_method)
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:
@@ -267,12 +279,16 @@ def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | No
 
 def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, key: bytes) -> bool:
     """Return True if a payload's bytes decode to its numbers; raises MessageError if malformed."""
-    message = bytes(payload.value_bytes), payload.index_bytes
-    (read,) = read_all(compressor, [message], dimension, [mask_for(compressor, dimension, key)])
-    has_indices = np.array_equal(np.asarray(read.indices), np.asarray(payload.indices))
-    return has_indices and np.array_equal(read.values, payload.values, equal_nan=True)
+    message = (bytes(payload.value_bytes), payload.index_bytes)
+    mask = mask_for(compressor, dimension, key)
+    decoded = read_all(compressor, [message], dimension=dimension, masks=[mask])[0]
+    if not np.array_equal(np.asarray(decoded.indices), np.asarray(payload.indices)):
+        return False
+    return np.array_equal(decoded.values, payload.values, equal_nan=True)
 
 
 def alpha_from_delta(delta: float | None) -> float | None:
     """α = 1 − δ for an unbiased compressor; None unless it is positive."""
-    return 1 - delta if delta is not None and delta < 1 else None
+    if delta is not None and delta < 1:
+        return 1 - delta
+    return None

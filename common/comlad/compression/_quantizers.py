@@ -28,10 +28,13 @@ from comlad.compression._protocol import (
 from comlad.config import Validated, require
 
 # With more levels, a value would take more than 17 bits.
-_Levels = Annotated[int, lambda x: 1 <= x < 2**16, "must be from 1 to 65535"]
+_Levels = Annotated[int, lambda levels: 1 <= levels < 2**16, "must be from 1 to 65535"]
 # A byte holds five base-3 digits, lowest first: 0 for 0, 1 for ‖g‖∞, 2 for −‖g‖∞.
 _PLACES = 3 ** np.arange(5, dtype=np.uint8)
 _DIGITS = np.arange(3**5, dtype=np.uint8)[:, None] // _PLACES % 3  # the digits of each byte
+_SCALE_BYTES = 8  # a float64
+_SCALE_BITS = 8 * _SCALE_BYTES
+
 logger = logging.getLogger(__name__)
 
 
@@ -52,14 +55,15 @@ class Quantizer(Validated, ABC):
         """Accept every length."""
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
-        if len(values) != (size := self.max_bytes(dimension)):
-            raise wrong_size("values", len(values), size)
+        expected_size = self.max_bytes(dimension)
+        if len(values) != expected_size:
+            raise wrong_size("values", len(values), expected_size)
         if indices:
             raise wrong_size("indices", len(indices), 0)
         return Payload(self._read_values(values, dimension), values)
 
     def max_bytes(self, dimension: int) -> int:
-        return -(-self._bits(dimension) // 8)
+        return ceil_div(self._bits(dimension), 8)
 
     def payload_bits(self, dimension: int) -> float:
         return self._bits(dimension)
@@ -97,33 +101,38 @@ class Qsgd(Quantizer):
         largest = float(magnitudes.max())
         if not 0 < largest < inf:  # the server rejects a non-finite norm
             return self._payload(largest, np.zeros(len(vector), np.int32))
+
         magnitudes /= largest  # so that no square overflows or underflows
         norm = sqrt((magnitudes * magnitudes).sum())
         ratios = magnitudes / norm * self.levels
         multiples = np.floor(ratios)
-        multiples += draws.rng.random(len(vector)) < ratios - multiples
-        return self._payload(largest * norm, np.copysign(multiples, vector).astype(np.int32))
+        multiples += draws.rng.random(len(vector)) < ratios - multiples  # rounds up at random
+        signed_multiples = np.copysign(multiples, vector).astype(np.int32)
+        return self._payload(largest * norm, signed_multiples)
 
     def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
         """Encode the norm, then each level ℓ with a sign bit on top."""
-        codes = np.abs(multiples) | (multiples < 0).astype(np.int32) << self._width - 1
+        codes = (multiples < 0).astype(np.int32) << (self._width - 1)
+        codes |= np.abs(multiples)
         data = _pack_scales(norm) + pack_codes(codes, self._width)
         return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         norm = _unpack_scale(data, "the norm")
-        codes = unpack_codes(data[8:], dimension, self._width)
-        if (largest := largest_magnitude(codes, self._width)) > self.levels:
-            raise malformed(f"a value has level {largest}, but the maximum is {self.levels}")
-        if not norm:
+        codes = unpack_codes(data[_SCALE_BYTES:], dimension, self._width)
+        largest_level = largest_magnitude(codes, self._width)
+        if largest_level > self.levels:
+            raise malformed(f"a value has level {largest_level}, but the maximum is {self.levels}")
+        if norm == 0:
             _require_zeros(codes, "the norm is 0")
-        sign = 1 << self._width - 1
-        signed = codes.view(np.int32)
-        multiples = np.where(signed < sign, signed, sign - signed)
+
+        sign_bit = 1 << (self._width - 1)
+        int_codes = codes.view(np.int32)
+        multiples = np.where(int_codes < sign_bit, int_codes, sign_bit - int_codes)
         return norm * (multiples / self.levels)
 
     def _bits(self, dimension: int) -> int:
-        return 64 + dimension * self._width
+        return _SCALE_BITS + dimension * self._width
 
     def delta(self, dimension: int) -> float:
         s = self.levels
@@ -154,27 +163,32 @@ class TernGrad(Quantizer):
         magnitudes = np.abs(vector)
         scale = float(magnitudes.max())
         count = len(vector)
-        digits = np.zeros(count + -count % 5, np.uint8)
+        digits = np.zeros(5 * ceil_div(count, 5), np.uint8)
         if 0 < scale < inf:  # the server rejects a non-finite scale
-            kept = draws.rng.random(count) < magnitudes / scale
-            digits[:count] = kept.view(np.uint8) + (kept & (vector < 0))
-        data = _pack_scales(scale) + (digits.reshape(-1, 5) @ _PLACES).tobytes()
-        return Payload(np.take([0 * scale, scale, -scale], digits[:count]), data)
+            is_kept = draws.rng.random(count) < magnitudes / scale
+            digits[:count] = is_kept
+            digits[:count] += is_kept & (vector < 0)  # the digit of a negative value is 2
+
+        octets = digits.reshape(-1, 5) @ _PLACES
+        data = _pack_scales(scale) + octets.tobytes()
+        zero = 0 * scale  # NaN if the scale is not finite
+        return Payload(np.take([zero, scale, -scale], digits[:count]), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         scale = _unpack_scale(data, "the scale")
-        octets = np.frombuffer(data, np.uint8, offset=8)
+        octets = np.frombuffer(data, np.uint8, offset=_SCALE_BYTES)
         if octets.max() >= len(_DIGITS):
             raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
+
         digits = _DIGITS.take(octets, axis=0).reshape(-1)
         if digits[dimension:].any():
             raise malformed("the unused digits of the last byte must be 0")
-        if not scale:
+        if scale == 0:
             _require_zeros(digits, "the scale is 0")
         return np.take([0, scale, -scale], digits[:dimension])
 
     def _bits(self, dimension: int) -> int:
-        return 64 + 8 * -(-dimension // 5)
+        return _SCALE_BITS + 8 * ceil_div(dimension, 5)
 
     def delta(self, dimension: int) -> float:
         return (sqrt(dimension) - 1) / 2
@@ -198,19 +212,20 @@ class ScaledSign(Quantizer):
         if 0 < scale < inf:  # the server rejects a non-finite scale
             # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
             scale *= float((magnitudes / scale).mean())
-        negative = (vector < 0) & (scale > 0)
-        data = _pack_scales(scale) + _pack_bits(negative)
-        return Payload(np.take([scale, -scale], negative), data)
+
+        is_negative = (vector < 0) & (scale > 0)
+        data = _pack_scales(scale) + _pack_bits(is_negative)
+        return Payload(np.take([scale, -scale], is_negative), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         scale = _unpack_scale(data, "the scale")
-        negative = _unpack_bits(data[8:], dimension)
-        if not scale:
-            _require_zeros(negative, "the scale is 0")
-        return np.take([scale, -scale], negative)
+        is_negative = _unpack_bits(data[_SCALE_BYTES:], dimension)
+        if scale == 0:
+            _require_zeros(is_negative, "the scale is 0")
+        return np.take([scale, -scale], is_negative)
 
     def _bits(self, dimension: int) -> int:
-        return 64 + dimension
+        return _SCALE_BITS + dimension
 
     def alpha(self, dimension: int) -> float:
         return 1 / dimension
@@ -237,10 +252,13 @@ class StochasticQuantization(Quantizer):
     range: Literal["data"] | tuple[float, ...] = "data"
 
     def __post_init__(self) -> None:
-        if self.range != "data":
-            requirement = 'must be "data" or two finite numbers in ascending order'
-            ascending = len(self.range) == 2 and self.range[0] < self.range[1]
-            require(ascending and all(map(isfinite, self.range)), "range", self.range, requirement)
+        if self.range == "data":
+            return
+        is_ascending_pair = len(self.range) == 2 and self.range[0] < self.range[1]
+        is_valid = is_ascending_pair and all(isfinite(level) for level in self.range)
+        require(
+            is_valid, "range", self.range, 'must be "data" or two finite numbers in ascending order'
+        )
 
     def check(self, dimension: int) -> None:
         """Accept every length, and warn about a fixed range."""
@@ -260,28 +278,38 @@ class StochasticQuantization(Quantizer):
             low, high = self.range
             vector = vector.clip(low, high)
         low, high = low + 0.0, high + 0.0  # −0 becomes 0
-        upper = np.zeros(len(vector), bool)
+
+        is_upper = np.zeros(len(vector), bool)
         if low < high:
-            scale = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
-            chances = (vector * scale - low * scale) / (high * scale - low * scale)
-            upper = draws.rng.random(len(vector)) < chances
-        return Payload(np.take([low, high], upper), _pack_scales(low, high) + _pack_bits(upper))
+            shrink = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
+            probabilities = (vector * shrink - low * shrink) / (high * shrink - low * shrink)
+            is_upper = draws.rng.random(len(vector)) < probabilities
+
+        data = _pack_scales(low, high) + _pack_bits(is_upper)
+        return Payload(np.take([low, high], is_upper), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         low = _unpack_scale(data, "the lower level", least=-inf)
-        high = _unpack_scale(data[8:16], "the upper level", least=low)
-        if self.range not in ("data", (low, high)):
+        high = _unpack_scale(data[_SCALE_BYTES : 2 * _SCALE_BYTES], "the upper level", least=low)
+        is_fixed = self.range != "data"
+        if is_fixed and self.range != (low, high):
             raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
-        upper = _unpack_bits(data[16:], dimension)
+
+        is_upper = _unpack_bits(data[2 * _SCALE_BYTES :], dimension)
         if low == high:
-            _require_zeros(upper, "both levels are equal")
-        return np.take([low, high], upper)
+            _require_zeros(is_upper, "both levels are equal")
+        return np.take([low, high], is_upper)
 
     def _bits(self, dimension: int) -> int:
-        return 2 * 64 + dimension
+        return 2 * _SCALE_BITS + dimension
 
     def delta(self, dimension: int) -> float | None:
         return max(0.0, dimension / 2 - 1) if self.range == "data" else None
+
+
+def ceil_div(numerator: int, denominator: int) -> int:
+    """Divide integers, rounding up."""
+    return (numerator + denominator - 1) // denominator
 
 
 def _pack_scales(*scales: float) -> bytes:
@@ -313,11 +341,12 @@ def pack_codes(codes: NDArray[Any], width: int) -> bytes:
     """Pack `width` bits per code; the codes must be below 2^width."""
     bits = np.empty((len(codes), width), np.uint8)
     for place in range(width):
-        bits[:, place] = codes >> place & 1
+        bits[:, place] = (codes >> place) & 1
     return _pack_bits(bits)
 
 
 def unpack_codes(data: Buffer, count: int, width: int) -> NDArray[np.uint32]:
+    """The inverse of `pack_codes`; raises MessageError unless the unused bits are 0."""
     bits = _unpack_bits(data, count * width).reshape(count, width)
     codes = np.zeros(count, np.uint32)
     for place in range(width):  # four times as fast as np.packbits on such short rows
@@ -327,10 +356,11 @@ def unpack_codes(data: Buffer, count: int, width: int) -> NDArray[np.uint32]:
 
 def largest_magnitude(codes: NDArray[Any], width: int) -> int:
     """The largest magnitude of codes whose top bit is the sign; raises MessageError for −0."""
-    sign = 1 << width - 1
-    if (codes == sign).any():
+    sign_bit = 1 << (width - 1)
+    if (codes == sign_bit).any():
         raise malformed("a value is encoded as negative zero")
-    return int((codes & sign - 1).max())
+    magnitudes = codes & (sign_bit - 1)
+    return int(magnitudes.max())
 
 
 def _require_zeros(codes: NDArray[Any], condition: str) -> None:
@@ -339,5 +369,7 @@ def _require_zeros(codes: NDArray[Any], condition: str) -> None:
 
 
 def require_zero_padding(data: Buffer, used_bits: int) -> None:
-    if used_bits % 8 and data[-1] >> used_bits % 8:
+    """Raise MessageError if the last byte has a bit set beyond the `used_bits` of all codes."""
+    bits_in_last_byte = used_bits % 8
+    if bits_in_last_byte > 0 and (data[-1] >> bits_in_last_byte) != 0:
         raise malformed("the unused bits of the last byte must be 0")

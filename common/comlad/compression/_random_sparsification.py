@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.compression._protocol import Draws, Indices, MaskScope, Preserved, alpha_from_delta
+from comlad.compression._quantizers import ceil_div
 from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
 from comlad.rng import RandomStream, keyed_numbers, run_generator
@@ -22,6 +23,9 @@ _ROUND_BYTES = 4
 _BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
 # Up to this length, drawing one number per coordinate and partitioning is fastest.
 _SHORT = 2**8
+# For splitting a uint64 into two halves.
+_HALF_BITS = np.uint64(32)
+_LOW_HALF = np.uint64(2**32 - 1)
 
 
 class DataIndependentSparsifier(BaseSparsifier):
@@ -38,7 +42,8 @@ class DataIndependentSparsifier(BaseSparsifier):
         return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
-        return map(self.draw_indices, map(len, vectors), draws)
+        pairs = zip(vectors, draws, strict=True)
+        return (self.draw_indices(len(vector), device_draws) for vector, device_draws in pairs)
 
     @abstractmethod
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
@@ -94,11 +99,11 @@ class RandomSparsification(DataIndependentSparsifier):
         DataIndependentSparsifier.check(self, dimension)
         kept = self.kept_count(dimension)
         requirement = f"must divide both the vector length ({dimension}) and keep ({kept})"
-        divides = dimension % self.parts == kept % self.parts == 0
+        divides = dimension % self.parts == 0 and kept % self.parts == 0
         require(divides, "parts", self.parts, requirement)
 
     def mask(self, dimension: int, key: bytes) -> Indices:
-        return keyed_subset(key, dimension, self.kept_count(dimension), self.parts)
+        return keyed_subset(key, dimension, count=self.kept_count(dimension), parts=self.parts)
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         if self.index != "auto":
@@ -111,10 +116,11 @@ class RandomSparsification(DataIndependentSparsifier):
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         dimension = len(vectors[0])
+        draws_short_subsets = self.index == "auto" and dimension <= _SHORT
         is_subclass = type(self) is not RandomSparsification  # it may override `draw_indices`
-        if lazy or is_subclass or self.index != "auto" or dimension > _SHORT:
-            return DataIndependentSparsifier._select(self, vectors, draws, lazy)
-        return _short_subsets(draws, dimension, self.kept_count(dimension))
+        if draws_short_subsets and not lazy and not is_subclass:
+            return _short_subsets(draws, dimension, self.kept_count(dimension))
+        return DataIndependentSparsifier._select(self, vectors, draws, lazy=lazy)
 
     def _scale(self, dimension: int) -> float | None:
         return dimension / self.kept_count(dimension) if self.scaled else None
@@ -165,32 +171,40 @@ class RoundRobin(DataIndependentSparsifier):
         return self.mask(dimension, draws.mask_key)
 
     def alpha(self, dimension: int) -> float:
-        return (1 - FLOAT_TYPES[self.dtype].delta) / -(-dimension // self.kept_count(dimension))
+        longest_cell = ceil_div(dimension, self.kept_count(dimension))
+        return (1 - FLOAT_TYPES[self.dtype].delta) / longest_cell
 
 
 @lru_cache(maxsize=1)  # all replies of a round and the model update use the same mask
 def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
     """The kept coordinate of each cell (docs/reference/protocol.md); ascending, read-only."""
     round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
-    numbers = keyed_numbers(key[:_RUN_BYTES] + bytes(_ROUND_BYTES), -(-count // 2))
-    halves = numbers.astype("<u8", copy=False).view("<u4")
+    run_key = key[:_RUN_BYTES] + bytes(_ROUND_BYTES)
+    # Each 64-bit random number provides 32 bits for each of two cells.
+    numbers = keyed_numbers(run_key, ceil_div(count, 2))
+    cell_numbers = numbers.astype("<u8", copy=False).view("<u4")
+
     mask = np.empty(count, np.int64)
-    for first in range(0, count, _BLOCK):
-        last = min(first + _BLOCK, count)
-        starts = (np.arange(first, last + 1, dtype=np.uint64) * dimension // count).astype("u4")
-        mask[first:last] = starts[:-1] + ((halves[first:last] >> 1) + round) % np.diff(starts)
+    for start in range(0, count, _BLOCK):
+        end = min(start + _BLOCK, count)
+        cells = np.arange(start, end + 1, dtype=np.uint64)
+        boundaries = (cells * dimension // count).astype("u4")
+        initial_offsets = cell_numbers[start:end] >> 1  # leaves room for adding the round
+        offsets = (initial_offsets + round) % np.diff(boundaries)
+        mask[start:end] = boundaries[:-1] + offsets
     mask.flags.writeable = False
     return mask
 
 
 def _short_subsets(draws: Sequence[Draws], dimension: int, count: int) -> list[Indices]:
     """Draw `count` of `dimension` ≤ `_SHORT` indices for each device, ascending."""
-    uniforms = np.array([own.rng.random(dimension) for own in draws])
+    uniforms = np.array([device_draws.rng.random(dimension) for device_draws in draws])
     # The uniforms have 53 bits, which leaves 8 for the index. Partitioning these integers is up to
     # 15 times as fast as argpartition.
     keys = (uniforms * 2.0**61).astype(np.int64) | np.arange(dimension)
     keys.partition(count - 1)
-    return list(np.sort(keys[:, :count] & _SHORT - 1))
+    indices = keys[:, :count] & (_SHORT - 1)
+    return list(np.sort(indices))
 
 
 # Cached because all devices of a process, and a simulated server, use the same common mask.
@@ -201,48 +215,55 @@ def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
     Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
     they are drawn. For a small `count`, time and memory do not depend on `dimension`.
     """
-    length = dimension // parts
-    count = count // parts
-    if count <= length // 2:
-        chosen = _first_distinct(key, length, count)
-    else:
-        is_kept = np.ones(length, bool)
-        is_kept[_first_distinct(key, length, length - count)] = False
+    part_length = dimension // parts
+    part_count = count // parts
+    if part_count <= part_length // 2:
+        chosen = _first_distinct(key, part_length, part_count)
+    else:  # draw the omitted indices instead, since there are fewer of them
+        is_kept = np.ones(part_length, bool)
+        is_kept[_first_distinct(key, part_length, part_length - part_count)] = False
         chosen = np.flatnonzero(is_kept)
-    subset = (chosen + length * np.arange(parts)[:, None]).reshape(-1)
+
+    part_starts = part_length * np.arange(parts)
+    subset = (chosen + part_starts[:, None]).reshape(-1)
     subset.flags.writeable = False
     return subset
 
 
 def _first_distinct(key: bytes, length: int, count: int) -> Indices:
     """The first `count` distinct indices in the key's random sequence, ascending."""
-    if not count:
+    if count == 0:
         return np.zeros(0, np.int64)
+
     # The expected number of draws that yield `count` distinct indices, plus a margin.
-    numbers = int(-length * np.log1p(-count / length) + 4 * np.sqrt(count)) + 16
+    expected_draws = -length * np.log1p(-count / length)
+    draw_count = int(expected_draws + 4 * np.sqrt(count)) + 16
     while True:
         # Pack each index and its position in the sequence into one integer, for a fast sort.
-        pairs = _scale(keyed_numbers(key, numbers), length) << np.uint64(32)
-        pairs |= np.arange(numbers, dtype=np.uint64)
+        pairs = _to_indices(keyed_numbers(key, draw_count), length) << _HALF_BITS
+        pairs |= np.arange(draw_count, dtype=np.uint64)
         pairs.sort()
-        indices = pairs >> np.uint64(32)
-        first = np.ones(numbers, bool)
-        np.not_equal(indices[1:], indices[:-1], out=first[1:])
-        pairs = pairs[first]
-        indices = indices[first]
+
+        indices = pairs >> _HALF_BITS
+        is_first_occurrence = np.ones(draw_count, bool)
+        np.not_equal(indices[1:], indices[:-1], out=is_first_occurrence[1:])
+        pairs = pairs[is_first_occurrence]
+        indices = indices[is_first_occurrence]
         if len(indices) >= count:
             break
-        numbers *= 2
+        draw_count *= 2
+
     if len(indices) > count:
-        positions = pairs & np.uint64(2**32 - 1)
-        indices = indices[positions <= np.partition(positions, count - 1)[count - 1]]
+        positions = pairs & _LOW_HALF
+        last_position = np.partition(positions, count - 1)[count - 1]
+        indices = indices[positions <= last_position]
     return indices.astype(np.int64)
 
 
-def _scale(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
+def _to_indices(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
     """floor(m · length / 2^64) for each number m; `length` must be below 2^32."""
-    half = np.uint64(32)
+    # The full product needs 96 bits, so multiply the two halves of m separately.
     factor = np.uint64(length)
-    low = (numbers & np.uint64(2**32 - 1)) * factor >> half
-    scaled: NDArray[np.uint64] = ((numbers >> half) * factor + low) >> half
-    return scaled
+    carry = ((numbers & _LOW_HALF) * factor) >> _HALF_BITS
+    indices: NDArray[np.uint64] = ((numbers >> _HALF_BITS) * factor + carry) >> _HALF_BITS
+    return indices

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.compression._protocol import Indices
 from comlad.errors import ErrorCode, MessageError
@@ -20,7 +21,8 @@ from comlad.errors import ErrorCode, MessageError
 
 def encode_indices(indices: Indices, dimension: int) -> bytes:
     """The Rice code of ascending indices below Q = `dimension`."""
-    return encode_rows(indices.astype(np.int64, copy=False)[None], dimension)[0]
+    single_row = indices.astype(np.int64, copy=False)[None]
+    return encode_rows(single_row, dimension)[0]
 
 
 def decode_indices(data: bytes, count: int, dimension: int) -> Indices:
@@ -32,31 +34,37 @@ def decode_indices(data: bytes, count: int, dimension: int) -> Indices:
 def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     """The Rice code of each row of `indices`, shape (n, k)."""
     rows, count = indices.shape
-    if not count:
+    if count == 0:
         return [b""] * rows
-    width = rice_parameter(dimension, count)
+
     flat = indices.ravel()
-    low = count * width
-    size = _code_bytes(max(flat[count - 1 :: count].tolist()) + 1, count, width)
     gaps = flat - 1
     gaps[1:] -= flat[:-1]
-    firsts = gaps[::count]
-    firsts[...] = flat[::count]
-    bits = np.zeros((rows, 8 * size), np.uint8)
-    if width:
+    gaps[::count] = flat[::count]  # the first gap of a row is its first index
+
+    width = rice_parameter(dimension, count)
+    unary_start = count * width
+    largest_index = max(flat[count - 1 :: count].tolist())
+    row_bytes = _code_bytes(largest_index + 1, count, width)
+    bits = np.zeros((rows, 8 * row_bytes), np.uint8)
+    if width > 0:
         words = gaps.astype("u1" if width <= 8 else "<u4")
-        low_bits = np.unpackbits(words.view(np.uint8), bitorder="little").reshape(rows, count, -1)
+        gap_bits = np.unpackbits(words.view(np.uint8), bitorder="little").reshape(rows, count, -1)
         for place in range(width):
-            bits[:, place:low:width] = low_bits[:, :, place]
+            bits[:, place:unary_start:width] = gap_bits[:, :, place]
         gaps >>= width
-    # In place: the length of each unary number, then the position of its final 1 in `bits`.
-    gaps += 1
-    firsts += np.arange(low - 1, bits.size - 1, 8 * size)
-    ends = gaps.reshape(rows, count)
-    np.add.accumulate(ends, 1, out=ends)
-    bits.ravel()[gaps] = 1
+
+    # A unary number takes one bit more than its value. The running sum of these lengths, starting
+    # just before the row's unary part, is the flat position of each final 1. Computed in place.
+    positions = gaps
+    positions += 1
+    positions[::count] += np.arange(unary_start - 1, bits.size - 1, 8 * row_bytes)
+    positions_by_row = positions.reshape(rows, count)
+    np.add.accumulate(positions_by_row, axis=1, out=positions_by_row)
+    bits.ravel()[positions] = 1
+
     # numpy's fixed-width byte strings drop trailing zero bytes, as the code requires.
-    codes: list[bytes] = np.packbits(bits, bitorder="little").view(f"S{size}").tolist()
+    codes: list[bytes] = np.packbits(bits, bitorder="little").view(f"S{row_bytes}").tolist()
     return codes
 
 
@@ -65,40 +73,57 @@ def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
 
     Memory use is proportional to the size of the codes, even if `count` is much larger.
     """
-    rows = len(codes)
-    size = max(map(len, codes))
+    bits = _to_bit_rows(codes, max_bytes=max_index_bytes(dimension, count))
     width = rice_parameter(dimension, count)
-    if size > (limit := max_index_bytes(dimension, count)):
-        raise _error(f"expected at most {limit} bytes of indices, but got {size}", "wrong-size")
-    padded = np.array(codes, f"S{size or 1}")
-    if padded.tolist() != list(codes):
-        raise _error("the Rice code of the indices ends with a zero byte")
-    data = padded.view(np.uint8)
-    bits = np.unpackbits(data, bitorder="little").reshape(rows, -1)
-    low = count * width
-    unary = bits[:, low:]
-    (ones,) = unary.ravel().view(bool).nonzero()
-    if len(ones) != rows * count:
-        raise _error(f"expected {rows * count} indices, but got {len(ones)}", "wrong-size")
-    indices = ones.reshape(rows, count)
-    if not count:
+    unary_start = count * width
+    indices = _positions_of_ones(bits[:, unary_start:], count)
+    if count == 0:
         return indices
-    if rows > 1:
-        indices -= np.arange(0, unary.size, unary.shape[1])[:, None]
-        # The total is also right if one code has too few indices and another has too many.
-        if indices[:, 0].min() < 0 or indices[:, -1].max() >= unary.shape[1]:
-            raise _error(f"expected {count} indices in every Rice code", "wrong-size")
-    if width:
+
+    if width > 0:
         # Index j is j + g_0 + … + g_j, and its 1 is at j + the sum of their high bits.
-        gaps = bits[:, :low:width].astype(np.int64)
+        low_parts = bits[:, :unary_start:width].astype(np.int64)
         for place in range(1, width):
-            gaps |= np.left_shift(bits[:, place:low:width], place, dtype=np.int64)
-        gaps[:, 1:] -= (1 << width) - 1  # the shift below also multiplies j
+            low_parts |= np.left_shift(bits[:, place:unary_start:width], place, dtype=np.int64)
+        low_parts[:, 1:] -= (1 << width) - 1  # the shift below also multiplies j
         indices <<= width
-        indices += np.add.accumulate(gaps, axis=1, out=gaps)
-    if (last := max(ones[count - 1 :: count].tolist())) >= dimension:
-        raise _error(f"index {last} is out of range for a vector of {dimension} coordinates")
+        indices += np.add.accumulate(low_parts, axis=1, out=low_parts)
+
+    largest = max(indices[:, -1].tolist())
+    if largest >= dimension:
+        raise _error(f"index {largest} is out of range for a vector of {dimension} coordinates")
     return indices
+
+
+def _to_bit_rows(codes: Sequence[bytes], max_bytes: int) -> NDArray[np.uint8]:
+    """The bits of each code as a row, padded with zeros to the longest code."""
+    size = max(map(len, codes))
+    if size > max_bytes:
+        raise _error(f"expected at most {max_bytes} bytes of indices, but got {size}", "wrong-size")
+
+    padded = np.array(codes, f"S{max(size, 1)}")
+    if padded.tolist() != list(codes):  # `tolist` drops trailing zero bytes
+        raise _error("the Rice code of the indices ends with a zero byte")
+    return np.unpackbits(padded.view(np.uint8), bitorder="little").reshape(len(codes), -1)
+
+
+def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
+    """The columns of the ones in each row; raises MessageError unless every row has `count`."""
+    rows, columns = bits.shape
+    flat_positions = bits.ravel().view(bool).nonzero()[0]
+    if len(flat_positions) != rows * count:
+        raise _error(
+            f"expected {rows * count} indices, but got {len(flat_positions)}", "wrong-size"
+        )
+
+    positions = flat_positions.reshape(rows, count)
+    if rows > 1 and count > 0:
+        row_starts = np.arange(0, bits.size, columns)
+        positions -= row_starts[:, None]
+        # The total is also right if one code has too few indices and another has too many.
+        if positions[:, 0].min() < 0 or positions[:, -1].max() >= columns:
+            raise _error(f"expected {count} indices in every Rice code", "wrong-size")
+    return positions
 
 
 @lru_cache(maxsize=256)
@@ -110,7 +135,10 @@ def max_index_bytes(dimension: int, count: int) -> int:
 def mean_index_bits(dimension: int, count: int) -> float:
     """The expected size of the Rice code of `count` random indices, whose gaps are geometric."""
     width = rice_parameter(dimension, count)
-    return count * (width + 1 / (1 - (1 - count / dimension) ** (1 << width)))
+    # The probability that a gap is at least 2^w, so that its unary part continues for another bit.
+    continues = (1 - count / dimension) ** (1 << width)
+    unary_bits = 1 / (1 - continues)
+    return count * (width + unary_bits)
 
 
 @lru_cache(maxsize=256)
@@ -122,12 +150,15 @@ def rice_parameter(dimension: int, kept: int) -> int:
     Integer arithmetic gives the same result on every machine: it approximates 1/ln(Q/(Q − k)) by
     Q/k − 1/2, and the right-hand side by 26/27.
     """
-    return max(0, (13 * (2 * dimension - kept) // (27 * max(kept, 1))).bit_length() - 1)
+    bound = 13 * (2 * dimension - kept) // (27 * max(kept, 1))  # ⌊26/27 · (Q/k − 1/2)⌋
+    return max(0, bound.bit_length() - 1)
 
 
 def _code_bytes(end: int, count: int, width: int) -> int:
     """An upper bound on the size of a code: the gaps of indices below `end` sum to `end` − k."""
-    return (count * (1 + width) + (end - count >> width) + 7) // 8
+    max_unary_zeros = (end - count) >> width
+    bit_count = count * (1 + width) + max_unary_zeros
+    return (bit_count + 7) // 8
 
 
 def _error(message: str, code: ErrorCode = "invalid-value") -> MessageError:

@@ -7,7 +7,6 @@ batch method with a batch of one, and subclasses can override either; see `is_ba
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 from math import lgamma, log
 from typing import Any, cast
 
@@ -48,11 +47,12 @@ class BaseSparsifier(Validated, ABC):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        if isinstance(keep := self.keep, int):
-            require(keep >= 1, "keep", keep, "must be at least 1")
+        if isinstance(self.keep, int):
+            require(self.keep >= 1, "keep", self.keep, "must be at least 1")
         else:
+            requirement = "must be a fraction above 0 and at most 1"
             hint = "use an integer for a number of coordinates"
-            require(0 < keep <= 1, "keep", keep, "must be a fraction above 0 and at most 1", hint)
+            require(0 < self.keep <= 1, "keep", self.keep, requirement, hint=hint)
 
     @property
     def mask_scope(self) -> MaskScope:
@@ -62,7 +62,9 @@ class BaseSparsifier(Validated, ABC):
         """The number of kept coordinates: keep = 1 is one of them, but keep = 1.0 is all Q."""
         if isinstance(self.keep, int):
             return self.keep
-        return self.parts * max(1, round(self.keep * (dimension // self.parts)))
+        part_length = dimension // self.parts
+        kept_per_part = max(1, round(self.keep * part_length))
+        return self.parts * kept_per_part
 
     def check(self, dimension: int) -> None:
         fits = self.keep <= dimension
@@ -88,19 +90,27 @@ class BaseSparsifier(Validated, ABC):
         draws: Sequence[Draws],
         second_stage: Callable[[Payload, Draws], Payload] | None = None,
     ) -> list[Payload]:
+        """Compress vectors of equal length; `second_stage` re-encodes the kept values of each."""
         dimension = len(vectors[0])
-        payloads = []
         write = FLOAT_TYPES[self.dtype].write
         scale = self._scale(dimension)
         # A device must finish its random rounding before the next one draws its indices.
-        rows = self._select(vectors, draws, lazy=bool(second_stage) or self.dtype in TWO_BYTE_TYPES)
-        for vector, own, indices in zip(vectors, draws, rows, strict=True):
-            payload = write(vector[indices] * scale if scale else vector[indices], own)
+        may_round_randomly = second_stage is not None or self.dtype in TWO_BYTE_TYPES
+        selected = self._select(vectors, draws, lazy=may_round_randomly)
+
+        payloads = []
+        for vector, device_draws, indices in zip(vectors, draws, selected, strict=True):
+            values = vector[indices] * scale if scale else vector[indices]
+            payload = write(values, device_draws)
+            del values  # `write` may have copied them, and they can be as large as the model
             payload.indices = indices
-            payloads.append(second_stage(payload, own) if second_stage else payload)
+            if second_stage is not None:
+                payload = second_stage(payload, device_draws)
+            payloads.append(payload)
+
         if self.mask_scope == "none":
-            codes = encode_rows(_as_matrix([payload.indices for payload in payloads]), dimension)
-            for payload, code in zip(payloads, codes, strict=True):
+            index_rows = _as_matrix([payload.indices for payload in payloads])
+            for payload, code in zip(payloads, encode_rows(index_rows, dimension), strict=True):
                 payload.index_bytes = code
         return payloads
 
@@ -108,13 +118,16 @@ class BaseSparsifier(Validated, ABC):
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
     def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
-        floats = FLOAT_TYPES[self.dtype]
-        size = floats.size(self.kept_count(dimension))
-        values, codes = zip(*sent, strict=True)
-        for found in set(map(len, values)) - {size}:
-            raise wrong_size("values", found, size)
-        kept = read_all_indices(self, codes, dimension, masks)
-        return list(map(Payload, map(floats.read, values), values, kept, codes))
+        float_type = FLOAT_TYPES[self.dtype]
+        expected_size = float_type.size(self.kept_count(dimension))
+        value_bytes, index_bytes = zip(*sent, strict=True)
+        wrong_sizes = set(map(len, value_bytes)) - {expected_size}
+        if wrong_sizes:
+            raise wrong_size("values", wrong_sizes.pop(), expected_size)
+
+        indices = read_all_indices(self, index_bytes, dimension, masks)
+        values = [float_type.read(data) for data in value_bytes]
+        return list(map(Payload, values, value_bytes, indices, index_bytes))
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return cast("Indices", self.read_indices_batch([indices], dimension, [mask])[0])
@@ -122,25 +135,27 @@ class BaseSparsifier(Validated, ABC):
     def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
         if masks[0] is None:
             return list(decode_rows(codes, self.kept_count(dimension), dimension))
-        if any(codes):
+        if any(codes):  # the server chose the coordinates, so no indices may be sent
             raise wrong_size("indices", max(map(len, codes)), 0)
         return list(masks)
 
     def max_bytes(self, dimension: int) -> int:
-        values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
-        return values + self.max_index_bytes(dimension)
+        value_bytes = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
+        return value_bytes + self.max_index_bytes(dimension)
 
     def max_index_bytes(self, dimension: int) -> int:
-        is_sent = self.mask_scope == "none"
-        return max_index_bytes(dimension, self.kept_count(dimension)) if is_sent else 0
+        if self.mask_scope != "none":
+            return 0
+        return max_index_bytes(dimension, self.kept_count(dimension))
 
     def payload_bits(self, dimension: int) -> float:
-        values = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
-        return self.index_bits(dimension) + 8 * values
+        value_bytes = FLOAT_TYPES[self.dtype].size(self.kept_count(dimension))
+        return self.index_bits(dimension) + 8 * value_bytes
 
     def index_bits(self, dimension: int) -> float:
-        is_sent = self.mask_scope == "none"
-        return subset_bits(dimension, self.kept_count(dimension)) if is_sent else 0.0
+        if self.mask_scope != "none":
+            return 0.0
+        return subset_bits(dimension, self.kept_count(dimension))
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,8 +187,9 @@ class TopK(BaseSparsifier):
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
+        _, counts = self._chunks(dimension)
         requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
-        require(bool(self._chunks(dimension)[1].all()), "keep", self.keep, requirement)
+        require(bool(counts.all()), "keep", self.keep, requirement)
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         n = len(vectors)
@@ -181,30 +197,40 @@ class TopK(BaseSparsifier):
         if self.chunk is not None:
             _, counts = self._chunks(dimension)
             return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
-        flat = _largest_of_rows(_as_matrix(vectors), np.full(n, self.kept_count(dimension)))
-        return list(flat.reshape(n, -1) - dimension * np.arange(n)[:, None])
+
+        counts = np.full(n, self.kept_count(dimension))
+        flat_indices = _largest_of_rows(_as_matrix(vectors), counts)
+        row_starts = dimension * np.arange(n)
+        return list(flat_indices.reshape(n, -1) - row_starts[:, None])
 
     def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
         rows = BaseSparsifier.read_indices_batch(self, codes, dimension, masks)
-        if self.chunk is not None:
-            bounds, counts = self._chunks(dimension)
-            for kept in rows:
-                found = np.diff(np.searchsorted(kept, bounds))
-                if (wrong := found != counts).any():
-                    at = wrong.argmax()
-                    message = f"expected {counts[at]} indices in chunk {at}, but got {found[at]}"
-                    raise MessageError(message, key="indices")
+        if self.chunk is None:
+            return rows
+
+        boundaries, expected = self._chunks(dimension)
+        for indices in rows:
+            counts = np.diff(np.searchsorted(indices, boundaries))
+            is_wrong = counts != expected
+            if is_wrong.any():
+                chunk = is_wrong.argmax()
+                message = (
+                    f"expected {expected[chunk]} indices in chunk {chunk}, but got {counts[chunk]}"
+                )
+                raise MessageError(message, key="indices")
         return rows
 
     def alpha(self, dimension: int) -> float:
-        bounds, counts = self._chunks(dimension)
-        return float((counts / np.diff(bounds)).min()) * (1 - FLOAT_TYPES[self.dtype].delta)
+        boundaries, counts = self._chunks(dimension)
+        kept_fractions = counts / np.diff(boundaries)
+        return float(kept_fractions.min()) * (1 - FLOAT_TYPES[self.dtype].delta)
 
     def _chunks(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
         """The chunk boundaries from 0 to Q, and the number of coordinates kept per chunk."""
         length = min(self.chunk or dimension, dimension)
-        bounds = np.append(np.arange(0, dimension, length), dimension)
-        return bounds, np.diff(bounds * self.kept_count(dimension) // dimension)
+        boundaries = np.append(np.arange(0, dimension, length), dimension)
+        kept_before_boundary = boundaries * self.kept_count(dimension) // dimension
+        return boundaries, np.diff(kept_before_boundary)
 
 
 def _as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
@@ -213,25 +239,30 @@ def _as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
 
 
 def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int64]) -> Indices:
-    blocks = [
-        start + _largest_of_rows(rows, counts[start // chunk :][: len(rows)])
-        for start, rows in chunk_rows(vector, chunk)
-    ]
-    return np.concatenate(blocks)
+    """The indices of each chunk's largest magnitudes, ascending; `counts` has one per chunk."""
+    indices = []
+    for start, rows in chunk_rows(vector, chunk):
+        first_chunk = start // chunk
+        block_counts = counts[first_chunk : first_chunk + len(rows)]
+        indices.append(start + _largest_of_rows(rows, block_counts))
+    return np.concatenate(indices)
 
 
 def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
     """The flat indices of each row's largest magnitudes, ascending; ties go to the lowest index."""
     keys = np.abs(rows).view(f"i{rows.itemsize}")  # same order as the floats, with NaN on top
-    most = int(counts.max())
-    largest = np.sort(np.partition(keys, -most, axis=1)[:, -most:], axis=1)
-    limits = largest[np.arange(len(rows)), -counts][:, None]
-    chosen = keys >= limits
-    if np.count_nonzero(chosen) > counts.sum():
-        equal = keys == limits
-        room = counts - (largest > limits).sum(axis=1)
-        chosen &= ~equal | (equal.cumsum(axis=1) <= room[:, None])
-    return np.flatnonzero(chosen)
+    max_count = int(counts.max())
+    largest = np.partition(keys, -max_count, axis=1)[:, -max_count:]
+    largest = np.sort(largest, axis=1)
+    thresholds = largest[np.arange(len(rows)), -counts][:, None]
+
+    is_chosen = keys >= thresholds
+    if np.count_nonzero(is_chosen) > counts.sum():
+        is_tied = keys == thresholds
+        places_for_ties = counts - (largest > thresholds).sum(axis=1)
+        has_place = is_tied.cumsum(axis=1) <= places_for_ties[:, None]
+        is_chosen &= ~is_tied | has_place
+    return np.flatnonzero(is_chosen)
 
 
 def read_all_indices(
@@ -240,7 +271,9 @@ def read_all_indices(
     """Decode and check the indices of each message."""
     if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
-    rows = list(map(sparsifier.read_indices, codes, repeat(dimension), masks))
+
+    pairs = zip(codes, masks, strict=True)
+    rows = [sparsifier.read_indices(code, dimension, mask) for code, mask in pairs]
     for indices in rows:
         check_indices(indices, sparsifier.kept_count(dimension), dimension)
     return rows
@@ -248,5 +281,5 @@ def read_all_indices(
 
 def subset_bits(dimension: int, kept: int) -> float:
     """The entropy of a uniformly random subset: log₂ of the number of subsets."""
-    whole, part, rest = (lgamma(count + 1) for count in (dimension, kept, dimension - kept))
-    return (whole - part - rest) / log(2)
+    log_subsets = lgamma(dimension + 1) - lgamma(kept + 1) - lgamma(dimension - kept + 1)
+    return log_subsets / log(2)

@@ -12,7 +12,6 @@ from expected_errors import raises
 from samples import fresh_rng
 
 from comlad.compression import (
-    Chain,
     Compressor,
     Draws,
     Payload,
@@ -26,6 +25,7 @@ from comlad.compression import (
     mask_for,
     read_all,
 )
+from comlad.compression._chain import Chain
 from comlad.config import replaces_only
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, restart

@@ -7,7 +7,6 @@ from samples import dense, draws, fresh_rng, kept_indices
 
 from comlad.compression import (
     COMPRESSORS,
-    Chain,
     Identity,
     Qsgd,
     RandomSparsification,
@@ -19,6 +18,7 @@ from comlad.compression import (
     chain_stages,
     mask_scope,
 )
+from comlad.compression._chain import Chain
 from comlad.errors import MessageError
 
 COMMON = RandomSparsification(3, index="common", dtype="float64")

@@ -8,7 +8,8 @@ from expected_errors import raises
 from samples import draws, fresh_rng
 
 from comlad.audit._comparison import could_give
-from comlad.compression import Chain, ChunkQuantization, RoundRobin, TopK, keep_for_bits
+from comlad.compression import ChunkQuantization, RoundRobin, TopK, keep_for_bits
+from comlad.compression._chain import Chain
 from comlad.compression._quantizers import unpack_codes
 from comlad.errors import ErrorCode, MessageError
 

@@ -10,12 +10,12 @@ from expected_errors import raises
 from comlad.compression import (
     Compressor,
     Identity,
-    Natural,
     Qsgd,
     ScaledSign,
     StochasticQuantization,
     TernGrad,
 )
+from comlad.compression._float_types import Natural
 from comlad.errors import ErrorCode, MessageError
 
 HALF = Identity("float16")
