@@ -12,7 +12,8 @@ import pytest
 from reply_samples import messages_to, reply_to
 from samples import initial_state, small
 
-from comlad.attacks import Attack, Replay
+from comlad.attacks import Attack
+from comlad.attacks._faults import Replay
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import StateVectors, fingerprint
 from comlad.rounds import (

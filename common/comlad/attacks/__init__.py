@@ -1,5 +1,8 @@
 """Attacks: the messages that Byzantine devices send.
 
+Read `_protocol.py` first: an `Attack` maps a device's `View` of a round to its message.
+`_reversed.py` has the simplest examples. The built-in attacks are selected by kind from `ATTACKS`.
+
 An experiment file fills in four parameters of an attack if they have no default: `f` (the number of
 Byzantine devices), `tolerate` (the number that the aggregator expects), `aggregator` and `trigger`
 (from [evaluation]). The run of an attack with a `trigger` reports `attack_success_rate`.
@@ -61,50 +64,16 @@ from comlad.config import Registry
 
 __all__ = [
     "ATTACKS",
-    "ALittleIsEnough",
     "Attack",
     "AttackState",
-    "Backdoor",
-    "BitFlip",
-    "BoundedBackdoor",
     "ChecksDevices",
-    "ClassSwap",
-    "Constant",
-    "Crash",
-    "DistributedBackdoor",
-    "FallOfEmpires",
-    "Gaussian",
-    "GradientAscent",
     "HonestVectors",
-    "InnerProductManipulation",
-    "LabelFlip",
-    "Lone",
-    "Mimic",
-    "MinMax",
-    "MinSum",
-    "ModelNegation",
-    "ModelReplacement",
-    "NonFinite",
-    "NormHiding",
-    "Oldest",
-    "OptimalALittleIsEnough",
-    "OptimalBackdoor",
-    "OptimalInnerProductManipulation",
-    "PartialCorruption",
     "PoisonsData",
-    "QuantizerRange",
-    "Replay",
     "ReportsNoEffect",
     "Schedule",
-    "SelectiveOmission",
     "Shift",
-    "SignFlip",
     "StatefulAttack",
-    "Straggler",
-    "ToleranceBackdoor",
     "View",
-    "WrongTask",
-    "Zero",
     "attack",
 ]
 

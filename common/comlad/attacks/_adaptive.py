@@ -32,7 +32,9 @@ from comlad.problems import Objective
 
 _PROGRESS = "progress"  # x* − x_0
 _DIRECTION = "direction"  # h
-_Classes = Annotated[tuple[int, ...], lambda x: len(x) > 0, "must name at least one class"]
+_Classes = Annotated[
+    tuple[int, ...], lambda classes: len(classes) > 0, "must name at least one class"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +50,25 @@ class _NormBounded(Validated):
     uses_gradients = True
 
     def _message(self, view: View, direction: Vector) -> Vector | Payload:
+        """Scale `direction` so that its norm after compression is about the target norm."""
         updates = view.full_objective.gradients(view.model, np.arange(view.device_count))
         norm = self.scale * float(np.linalg.norm(updates, axis=1).max())
         vector = np.resize(direction, len(view.honest))  # complex codes are wider
-        first, *others = chain_stages(view.compressor)
+
+        first, *later_stages = chain_stages(view.compressor)
         if not (isinstance(first, RandomSparsification) and first.index == "auto"):
             return _with_norm(vector, norm)
+
         # The device draws its own coordinates, so it can send the largest ones instead.
         count = first.kept_count(len(vector))
-        vector[np.argsort(-np.abs(vector), kind="stable")[count:]] = 0
-        norm *= (len(vector) / count) ** (0.5 if first.scaled else -0.5)  # as rand-k changes it
-        top_k = chain_compressors([TopK(count, first.dtype), *others])
+        largest_first = np.argsort(-np.abs(vector), kind="stable")
+        vector[largest_first[count:]] = 0
+
+        # Rand-k changes the norm of an honest vector by about this factor.
+        exponent = 0.5 if first.scaled else -0.5
+        norm *= (len(vector) / count) ** exponent
+
+        top_k = chain_compressors([TopK(count, first.dtype), *later_stages])
         return top_k.compress(_with_norm(vector, norm), Draws(lambda: view.rng))
 
 
@@ -84,20 +94,23 @@ class ModelNegation(_NormBounded):
         return self._message(view, self.next_state(view)[_PROGRESS])
 
     def next_state(self, view: View) -> StateVectors:
-        return view.state or view.honest_vectors.cached(self, lambda: self._train(view))
+        if view.state:
+            return view.state
+        return view.honest_vectors.cached(self, lambda: self._train(view))
 
     def _train(self, view: View) -> StateVectors:
         objective = without_local_steps(view.full_objective)
         model = view.model
-        rate = 1.0
+        step_size = 1.0
         gradient = _mean_gradient(objective, model, view)
         for _ in range(self.steps):
-            following = _mean_gradient(objective, model - rate * gradient, view)
-            if following @ gradient >= 0:
-                model = model - rate * gradient
-                gradient = following
-            else:
-                rate /= 2
+            next_model = model - step_size * gradient
+            next_gradient = _mean_gradient(objective, next_model, view)
+            if next_gradient @ gradient >= 0:
+                model = next_model
+                gradient = next_gradient
+            else:  # the step overshot
+                step_size /= 2
         return {_PROGRESS: (model - view.model).astype(view.honest.dtype)}
 
 
@@ -136,23 +149,36 @@ class SelectiveOmission(Validated):
     uses_gradients = True  # it reads the labels
 
     def __call__(self, view: View) -> Vector | None:
-        data: Any = without_local_steps(view.objective)
-        labels = view.subsets
-        suppressed = self.classes
-        # Floats are regression targets, except for the labels ±1 of logistic regression.
-        if hasattr(data, "label_of") and (data.labels.dtype.kind != "f" or data.label_of(0) == -1):
-            by_subset = np.split(data.labels, np.cumsum(data.sizes)[:-1])
-            labels = np.concatenate([by_subset[subset] for subset in view.subsets])
-            suppressed = tuple(map(data.label_of, self.classes))
-        return None if np.isin(labels, suppressed).mean() >= 0.5 else view.honest
+        objective: Any = without_local_steps(view.objective)
+        if _has_classes(objective):
+            labels_by_subset = np.split(objective.labels, np.cumsum(objective.sizes)[:-1])
+            labels = np.concatenate([labels_by_subset[subset] for subset in view.subsets])
+            suppressed = tuple(objective.label_of(index) for index in self.classes)
+        else:
+            labels = view.subsets
+            suppressed = self.classes
+
+        suppressed_share = np.isin(labels, suppressed).mean()
+        return None if suppressed_share >= 0.5 else view.honest
+
+
+def _has_classes(objective: Any) -> bool:
+    if not hasattr(objective, "label_of"):
+        return False
+    # Floats are regression targets, except for the labels ±1 of logistic regression.
+    has_float_labels = objective.labels.dtype.kind == "f"
+    return not has_float_labels or bool(objective.label_of(0) == -1)
 
 
 def _mean_gradient(objective: Objective, model: Vector, view: View) -> Vector:
-    return np.asarray(objective.gradients(model, np.arange(view.device_count)).mean(axis=0))
+    all_subsets = np.arange(view.device_count)
+    return np.asarray(objective.gradients(model, all_subsets).mean(axis=0))
 
 
 def _with_norm(vector: Vector, norm: float) -> Vector:
-    return vector * (norm / (float(np.linalg.norm(vector)) or 1.0))
+    """Scale a vector to this norm; a zero vector stays zero."""
+    current_norm = float(np.linalg.norm(vector)) or 1.0
+    return vector * (norm / current_norm)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,17 +204,21 @@ class Lone(Validated):
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        is_sent, norm = _honest_messages(view)
+        is_sent, honest_norm = _honest_messages(view)
         vector = -self.next_state(view)[_DIRECTION]
-        if is_sent.all() or not isinstance(chain_stages(view.compressor)[0], TopK):
+
+        chooses_coordinates = isinstance(chain_stages(view.compressor)[0], TopK)
+        if chooses_coordinates and not is_sent.all():
+            vector[is_sent] = 0
+        else:
             vector[~is_sent] = 0
             count = max(round(self.share * is_sent.sum()), 1)
-            sizes = np.abs(vector)
-            vector[sizes < np.partition(sizes, -count)[-count]] = 0
-        else:
-            vector[is_sent] = 0
+            magnitudes = np.abs(vector)
+            threshold = np.partition(magnitudes, -count)[-count]
+            vector[magnitudes < threshold] = 0
+
         sent_norm = float(np.linalg.norm(view.compress(vector).values))
-        return vector * (norm / sent_norm) if sent_norm > 0 else vector
+        return vector * (honest_norm / sent_norm) if sent_norm > 0 else vector
 
     def next_state(self, view: View) -> StateVectors:
         previous = view.state.get(_DIRECTION, 0.0)
@@ -199,8 +229,12 @@ def _honest_messages(view: View) -> tuple[NDArray[np.bool_], float]:
     """A mask of the coordinates that any honest device sends, and the median message norm."""
     is_sent = np.zeros(len(view.honest), bool)
     norms = []
-    for payload in map(view.compress, view.honest_vectors):
-        is_sent[slice(None) if payload.indices is None else payload.indices] = True
+    for vector in view.honest_vectors:
+        payload = view.compress(vector)
+        if payload.indices is None:
+            is_sent[:] = True
+        else:
+            is_sent[payload.indices] = True
         norms.append(np.linalg.norm(payload.values))
     return is_sent, float(np.median(norms))
 
@@ -230,17 +264,22 @@ class QuantizerRange(Validated):
         quantizer = chain_stages(view.compressor)[-1]
         if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
             return view.compress(self.factor * view.honest)
-        if not (count := getattr(quantizer, "scale_count", 0)):
+
+        scale_count = getattr(quantizer, "scale_count", 0)
+        if not scale_count:
             vector = view.honest.copy()
             vector[np.abs(vector).argmax()] *= self.factor
             return vector
+
         payload = view.compress(view.honest)
-        scales = self.factor * np.frombuffer(payload.value_bytes, "<f8", count)
-        data = scales.astype("<f8").tobytes() + payload.value_bytes[scales.nbytes :]
+        scales = self.factor * np.frombuffer(payload.value_bytes, "<f8", count=scale_count)
+        codes = payload.value_bytes[scales.nbytes :]
+        value_bytes = scales.astype("<f8").tobytes() + codes
+
         values = payload.values
         with suppress(MessageError):  # the server will reject it, so the values do not matter
-            values = quantizer.read(data, b"", len(values), None).values
-        return replace(payload, values=values, value_bytes=data)
+            values = quantizer.read(value_bytes, b"", len(values), None).values
+        return replace(payload, values=values, value_bytes=value_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,5 +334,6 @@ class PartialCorruption(Validated):
 
     def __call__(self, view: View) -> Vector:
         weights = np.ones(len(view.subsets))
-        weights[view.rng.integers(len(weights))] = self.factor
+        corrupted = view.rng.integers(len(weights))
+        weights[corrupted] = self.factor
         return view.coded_gradient(view.task, weights=weights)

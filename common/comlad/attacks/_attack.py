@@ -25,7 +25,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.tensors import to_array, to_type_of
 
-_MANY_ROUNDS = 2**32
+_MANY_ROUNDS = 2**32  # stands in for the unknown length of the caller's loop
 
 
 @dataclass(slots=True)
@@ -72,30 +72,41 @@ def attack(
         ConfigError: The attack needs more than vectors (such as data or a compressor), it does not
             support this n and f, or an argument is invalid.
     """
-    honest = to_array("honest_vectors", honest_vectors)
-    is_matrix = honest.ndim == 2 and honest.size > 0
-    require(is_matrix, "honest_vectors.shape", honest.shape, "must be (H, Q) for H devices")
+    honest_matrix = to_array("honest_vectors", honest_vectors)
+    is_matrix = honest_matrix.ndim == 2 and honest_matrix.size > 0
+    require(is_matrix, "honest_vectors.shape", honest_matrix.shape, "must be (H, Q) for H devices")
     require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
-    chosen = _read(kind, int(f), parameters)
-    known = HonestVectors(lambda: honest)
-    sent = np.empty((f, honest.shape[1]), honest.dtype)
-    bases = np.broadcast_to(known.mean, sent.shape) if own is None else to_array("own", own)
-    require(bases.shape == sent.shape, "own.shape", bases.shape, f"must be {sent.shape}")
-    n = len(honest) + f
+    configured = _read_attack(kind, int(f), parameters)
+
+    honest = HonestVectors(lambda: honest_matrix)
+    honest_count, width = honest_matrix.shape
+    sent = np.empty((f, width), honest_matrix.dtype)
+    own_vectors = np.broadcast_to(honest.mean, sent.shape) if own is None else to_array("own", own)
+    require(
+        own_vectors.shape == sent.shape, "own.shape", own_vectors.shape, f"must be {sent.shape}"
+    )
+
+    n = honest_count + f
     rng = np.random.default_rng(rng)
-    with error_context(f"{type(chosen).__name__}:"):
-        if f:
-            _check(chosen, n, state is not None)
+    with error_context(f"{type(configured).__name__}:"):
+        if f > 0:
+            _check(configured, n, has_state=state is not None)
         state = state or AttackState()
-        for row, base in enumerate(bases):
-            earlier = state.devices.get(row, {})
-            view = cast("View", _LoopView(base, known, state.round, n - f + row, n, rng, earlier))
-            if np.shape(message := cast("Any", chosen(view))) != base.shape:
-                found = "nothing" if message is None else f"shape {np.shape(message)}"
-                raise ConfigError(f"it sends {found} instead of a full vector", code="conflict")
-            sent[row] = message
-            if isinstance(chosen, StatefulAttack):
-                state.devices[row] = chosen.next_state(view)
+        for row, own_vector in enumerate(own_vectors):
+            loop_view = _LoopView(
+                honest=own_vector,
+                honest_vectors=honest,
+                round=state.round,
+                device=n - f + row,
+                device_count=n,
+                rng=rng,
+                state=state.devices.get(row, {}),
+            )
+            view = cast("View", loop_view)
+            sent[row] = _attack_vector(configured, view)
+            if isinstance(configured, StatefulAttack):
+                state.devices[row] = configured.next_state(view)
+
     state.round += 1
     return to_type_of(honest_vectors, sent)
 
@@ -119,7 +130,19 @@ class _LoopView:
         raise ConfigError(f"it uses view.{name}, which is available only in a run", code="conflict")
 
 
-def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[str, Any]) -> Attack:
+def _attack_vector(configured: Attack, view: View) -> NDArray[Any]:
+    """Call the attack; raises ConfigError unless it returns a vector of the honest shape."""
+    message: Any = configured(view)
+    shape = np.shape(message)
+    if shape != view.honest.shape:
+        description = "nothing" if message is None else f"shape {shape}"
+        raise ConfigError(f"it sends {description} instead of a full vector", code="conflict")
+    return cast("NDArray[Any]", message)
+
+
+def _read_attack(
+    kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[str, Any]
+) -> Attack:
     # Imported here because the package, which holds the registry, imports this module.
     from comlad.attacks import ATTACKS
 
@@ -128,20 +151,28 @@ def _read(kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[st
             message = f"pass {', '.join(parameters)} to {type(kind).__name__}, not to attack()"
             raise ConfigError(message, key=next(iter(parameters)), code="conflict")
         return kind
-    table = load_references({**({"kind": kind} if isinstance(kind, str) else kind), **parameters})
+
+    base_table = {"kind": kind} if isinstance(kind, str) else kind
+    table = load_references({**base_table, **parameters})
     if "aggregator" in table:
         table["aggregator"] = Aggregation.of(table["aggregator"])
     return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
 
 
-def _check(chosen: Attack, n: int, has_state: bool) -> None:
-    if isinstance(chosen, PoisonsData):
+def _check(configured: Attack, n: int, *, has_state: bool) -> None:
+    """Raise ConfigError if the attack cannot work in a custom loop; warn if it has no effect."""
+    if isinstance(configured, PoisonsData):
         raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
-    is_omniscient = getattr(chosen, "uses_honest_vectors", False)
-    if isinstance(chosen, StatefulAttack) and not (has_state or is_omniscient):
+
+    is_omniscient = getattr(configured, "uses_honest_vectors", False)
+    needs_state = isinstance(configured, StatefulAttack) and not is_omniscient
+    if needs_state and not has_state:
         message = "it keeps state between steps; pass the same AttackState() as `state` each time"
         raise ConfigError(message, key="state", code="missing")
-    if isinstance(chosen, ChecksDevices):
-        chosen.check(n)
-    if isinstance(chosen, ReportsNoEffect) and (reason := chosen.no_effect(n, _MANY_ROUNDS)):
-        warnings.warn(f"{type(chosen).__name__} has no effect: {reason}", stacklevel=3)
+
+    if isinstance(configured, ChecksDevices):
+        configured.check(n)
+    if isinstance(configured, ReportsNoEffect):
+        reason = configured.no_effect(n, _MANY_ROUNDS)
+        if reason:
+            warnings.warn(f"{type(configured).__name__} has no effect: {reason}", stacklevel=3)

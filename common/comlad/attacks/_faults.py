@@ -33,8 +33,9 @@ class Crash(Validated):
     since: NonNegativeInt = 0
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        reason = f"since = {self.since} is after the last round, which is {rounds - 1}"
-        return None if self.since < rounds else reason
+        if self.since < rounds:
+            return None
+        return f"since = {self.since} is after the last round, which is {rounds - 1}"
 
     def __call__(self, view: View) -> Vector | None:
         return None if view.round >= self.since else view.honest
@@ -51,13 +52,16 @@ class _DelayedAttack(Validated):
     delay: PositiveInt = 1
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        reason = f"delay = {self.delay} is too long for a run of {rounds} rounds"
-        return None if self.delay < rounds else reason
+        if self.delay < rounds:
+            return None
+        return f"delay = {self.delay} is too long for a run of {rounds} rounds"
 
     def _state_with(self, view: View, array: Vector) -> StateVectors:
-        oldest = view.round - self.delay
-        state = {key: value for key, value in view.state.items() if int(key) > oldest}
-        return {**state, str(view.round): array}
+        """The state with this round's array, and without the arrays that are no longer needed."""
+        used_round = view.round - self.delay
+        state = {round: stored for round, stored in view.state.items() if int(round) > used_round}
+        state[str(view.round)] = array
+        return state
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +76,10 @@ class Straggler(_DelayedAttack):
     uses_gradients = True
 
     def __call__(self, view: View) -> Vector:
-        model = view.state.get(str(view.round - self.delay))
-        return view.honest if model is None else view.coded_gradient(view.task, model=model)
+        stale_model = view.state.get(str(view.round - self.delay))
+        if stale_model is None:
+            return view.honest
+        return view.coded_gradient(view.task, model=stale_model)
 
     def next_state(self, view: View) -> StateVectors:
         return self._state_with(view, view.model)
@@ -117,12 +123,18 @@ class BitFlip(Validated):
     def __call__(self, view: View) -> Vector:
         width = len(view.honest)
         dtype = view.honest.dtype
-        changed = view.rng.random(width) < self.rate
+        is_affected = view.rng.random(width) < self.rate
+
+        bit_count = 8 * dtype.itemsize
+        if self.bit == "sign":
+            positions = np.array([bit_count - 1])
+        else:
+            positions = view.rng.integers(bit_count, size=width)
+
         unsigned = np.dtype(f"u{dtype.itemsize}")
-        size = 8 * dtype.itemsize
-        bits = np.array([size - 1]) if self.bit == "sign" else view.rng.integers(size, size=width)
-        masks = changed.astype(unsigned) << bits.astype(unsigned)
-        return np.asarray(view.honest.view(unsigned) ^ masks).view(dtype)
+        masks = is_affected.astype(unsigned) << positions.astype(unsigned)
+        flipped = view.honest.view(unsigned) ^ masks
+        return np.asarray(flipped).view(dtype)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +204,9 @@ class Gaussian(Validated):
         return "deviation = 0 sends the honest vector; use a positive value"
 
     def __call__(self, view: View) -> Vector:
-        own = view.honest
-        unit = float(np.sqrt((own**2).mean())) if self.relative else 1.0
-        noise = self.deviation * unit * view.rng.standard_normal(len(own))
-        return noise if self.around == "zero" else own + noise
+        honest = view.honest
+        deviation = self.deviation
+        if self.relative:
+            deviation *= float(np.sqrt((honest**2).mean()))
+        noise = deviation * view.rng.standard_normal(len(honest))
+        return noise if self.around == "zero" else honest + noise

@@ -49,27 +49,36 @@ class ALittleIsEnough(Validated):
 
     def check(self, devices: int) -> None:
         if self.z is None and self.f is not None:
-            largest_z(devices, self.f)
+            largest_z(devices, self.f)  # raises ConfigError if the formula does not apply
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        if self.z is None and self.f is not None and (z := largest_z(devices, self.f)) <= 0:
-            return f"f = {self.f} of n = {devices} devices gives z = {z:.2g}; try z = 1.5"
-        return "z = 0 sends the honest mean; try z = 1.5" if self.z == 0 else None
+        if self.z == 0:
+            return "z = 0 sends the honest mean; try z = 1.5"
+        if self.z is None and self.f is not None:
+            z = largest_z(devices, self.f)
+            if z <= 0:
+                return f"f = {self.f} of n = {devices} devices gives z = {z:.2g}; try z = 1.5"
+        return None
 
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
-        n = view.participants or view.device_count
         z = self.z
         if z is None:
-            z = largest_z(n, min(n - len(honest), n // 2) if self.f is None else self.f)
-        return honest.mean + (-z if self.direction == "minus" else z) * honest.deviation
+            n = view.participants or view.device_count
+            f = self.f
+            if f is None:
+                f = min(n - len(honest), n // 2)
+            z = largest_z(n, f)
+
+        signed_z = -z if self.direction == "minus" else z
+        return honest.mean + signed_z * honest.deviation
 
 
 def largest_z(n: int, f: int) -> float:
     """The z of ALIE for f of n devices; raises ConfigError if there is none."""
-    supporters = n // 2 + 1 - f
     if n < 3:
         raise ConfigError(f"ALIE requires at least 3 devices, but there are {n}", key="f")
+    supporters = n // 2 + 1 - f  # s, the honest devices that the attackers need for a majority
     require(supporters >= 1, "f", f, f"must be at most half of the {n} devices")
     return NormalDist().inv_cdf((n - f - supporters) / (n - f))
 
@@ -101,22 +110,29 @@ class MinMax(Validated):
     def _vector(self, honest: HonestVectors) -> Vector:
         if self.direction == "std":
             p = -honest.deviation
+        elif self.direction == "sign":
+            p = -np.sign(honest.mean)
         else:
-            p = -np.sign(honest.mean) if self.direction == "sign" else -unit(honest.mean)
-        if not p @ p > 0:
+            p = -unit(honest.mean)
+        if not p @ p > 0:  # zero or NaN
             return honest.mean
-        largest = self._largest_gamma(honest, p)
-        gamma = largest if self.start is None else _search(largest, self.start)
+
+        gamma = self._largest_gamma(honest, p)
+        if self.start is not None:
+            gamma = _search(largest=gamma, start=self.start)
         return honest.mean + gamma * p
 
     def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
-        # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖².
-        squares = honest.gram.diagonal()
-        along = honest.project(p)
+        # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖². Setting this equal to the
+        # squared diameter gives a quadratic equation in γ for each i.
+        # The limit is the smallest of their positive roots.
+        a_squared = honest.gram.diagonal()
+        a_dot_p = honest.project(p)
         p_squared = float(p @ p)
-        largest = (squares[:, None] + squares - 2 * honest.gram).max()
-        roots = along + np.sqrt(along**2 + p_squared * np.maximum(largest - squares, 0))
-        return float(roots.min()) / p_squared
+        squared_diameter = (a_squared[:, None] + a_squared - 2 * honest.gram).max()
+        slack = np.maximum(squared_diameter - a_squared, 0)
+        numerators = a_dot_p + np.sqrt(a_dot_p**2 + p_squared * slack)
+        return float(numerators.min()) / p_squared
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +151,8 @@ class MinSum(MinMax):
 
 def _search(largest: float, start: float) -> float:
     """Run Algorithm 1 of the paper, and return the last γ ≤ `largest`, or 0 if there is none."""
-    gamma = step = start
+    gamma = start
+    step = start
     best = 0.0
     while step > _PRECISION:  # the paper tests |best − γ|, which rounding can keep too large
         step /= 2
@@ -173,7 +190,9 @@ class Mimic(Validated):
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
         z = self.next_state(view)["direction"]
-        return honest[honest.cached((self, "row", id(z)), lambda: honest.project(z).argmax())]
+        key = (self, "row", id(z))
+        copied_row = honest.cached(key, lambda: honest.project(z).argmax())
+        return honest[copied_row]
 
     def next_state(self, view: View) -> StateVectors:
         # Keyed by identity, because all Byzantine devices of a process share one state.
@@ -181,21 +200,25 @@ class Mimic(Validated):
         return view.honest_vectors.cached(key, lambda: self._learn(view.honest_vectors, view.state))
 
     def _learn(self, honest: HonestVectors, state: StateVectors) -> StateVectors:
+        """Run one warmup round: a step of power iteration on the honest vectors' covariance."""
         rounds = int(state["rounds"][0]) if state else 0
         if rounds >= self.warmup:
             return state
+
         if rounds == 0:
-            mean = honest.mean
-            z = honest[int(honest.squared_distances.argmax())] - mean
+            running_mean = honest.mean
+            farthest = honest[int(honest.squared_distances.argmax())]
+            z = farthest - running_mean
         else:
-            mean = (rounds * state["mean"] + honest.mean) / (rounds + 1)
+            running_mean = (rounds * state["mean"] + honest.mean) / (rounds + 1)
             z = state["direction"]
+
         # c_j − µ = (c_j − M) + shift, and the sum of c_j − M is zero.
         v = honest.combine(honest.project(z))
-        shift = honest.mean - mean
+        shift = honest.mean - running_mean
         v += len(honest) * (shift @ z) * shift
         z = unit(rounds * z + unit(v))
-        return {"direction": z, "mean": mean, "rounds": np.array([rounds + 1.0])}
+        return {"direction": z, "mean": running_mean, "rounds": np.array([rounds + 1.0])}
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,4 +234,6 @@ class Oldest:
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        return view.honest_vectors[int(np.argmax(view.honest_vectors.staleness or 0))]
+        honest = view.honest_vectors
+        stalest = int(np.argmax(honest.staleness)) if honest.staleness else 0
+        return honest[stalest]

@@ -42,12 +42,9 @@ class HonestVectors(NDArrayOperatorsMixin):
         return np.array(self.vectors, dtype) if copy else np.asarray(self.vectors, dtype)
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, /, *inputs: Any, **options: Any) -> Any:
-        def arrays(values: tuple[Any, ...]) -> tuple[Any, ...]:
-            return tuple(x.vectors if isinstance(x, HonestVectors) else x for x in values)
-
         if "out" in options:
-            options["out"] = arrays(options["out"])
-        return getattr(ufunc, method)(*arrays(inputs), **options)
+            options["out"] = _unwrapped(options["out"])
+        return getattr(ufunc, method)(*_unwrapped(inputs), **options)
 
     def __len__(self) -> int:
         return len(self.vectors)
@@ -80,25 +77,27 @@ class HonestVectors(NDArrayOperatorsMixin):
     @cached_property
     def mean(self) -> NDArray[np.float64]:
         """M = Σ_j c_j / H, shape (width,); also callable like an array's `mean(axis=0)`."""
-        mean = _read_only(self.vectors.mean(axis=0)).view(_Mean)
-        mean.of = self.vectors
+        mean = _read_only(self.vectors.mean(axis=0)).view(_CallableMean)
+        mean.matrix = self.vectors
         return mean
 
     @cached_property
     def deviation(self) -> NDArray[np.float64]:
         """The coordinate-wise standard deviation σ = √(Σ_j (c_j − M)² / (H − 1))."""
-        squares = np.concatenate([(block**2).sum(axis=0) for _, block in self._centered()])
-        return _read_only(np.sqrt(squares / max(len(self) - 1, 1)))
+        blocks = self._centered_blocks()
+        sums_of_squares = np.concatenate([(block**2).sum(axis=0) for _, block in blocks])
+        degrees_of_freedom = max(len(self) - 1, 1)
+        return _read_only(np.sqrt(sums_of_squares / degrees_of_freedom))
 
     @cached_property
     def gram(self) -> NDArray[np.float64]:
         """⟨c_i − M, c_j − M⟩, shape (H, H)."""
-        return _read_only(self._sum(lambda _, block: block @ block.T))
+        return _read_only(self._sum_over_blocks(lambda _, block: block @ block.T))
 
     @cached_property
     def squared_distances(self) -> NDArray[np.float64]:
         """‖c_j − M‖², shape (H,)."""
-        return _read_only(self._sum(lambda _, block: (block**2).sum(axis=1)))
+        return _read_only(self._sum_over_blocks(lambda _, block: (block**2).sum(axis=1)))
 
     @cached_property
     def norms(self) -> NDArray[np.float64]:
@@ -107,20 +106,25 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     def project(self, direction: NDArray[np.float64]) -> NDArray[np.float64]:
         """⟨c_j − M, direction⟩, shape (H,)."""
-        return self._sum(lambda columns, block: block @ direction[columns])
+        return self._sum_over_blocks(lambda columns, block: block @ direction[columns])
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
         """Σ_j weights_j (c_j − M), shape (width,)."""
         result = np.empty_like(self.mean, subok=False)
-        for columns, centered in self._centered():
+        for columns, centered in self._centered_blocks():
             result[columns] = weights @ centered
         return result
 
-    def _sum(self, term: Callable[[slice, NDArray[Any]], NDArray[Any]]) -> NDArray[np.float64]:
-        """Sum a function over the blocks of `_centered`, in float64."""
-        return np.asarray(sum((term(*block) for block in self._centered()), np.zeros(1)))
+    def _sum_over_blocks(
+        self, term: Callable[[slice, NDArray[Any]], NDArray[Any]]
+    ) -> NDArray[np.float64]:
+        """Sum `term(columns, block)` over the centered blocks, in float64."""
+        total: NDArray[np.float64] = np.zeros(1)  # broadcasts to the shape of the terms
+        for columns, block in self._centered_blocks():
+            total = total + term(columns, block)
+        return total
 
-    def _centered(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
+    def _centered_blocks(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
         """The matrix of c_j − M, a block of columns at a time."""
         count, width = self.vectors.shape
         step = max(1, _BLOCK // count)
@@ -129,23 +133,28 @@ class HonestVectors(NDArrayOperatorsMixin):
             yield columns, self.vectors[:, columns] - self.mean[columns]
 
 
-class _Mean(np.ndarray):
+class _CallableMean(np.ndarray):
     """A mean vector that can also be called like the `mean` method of its matrix."""
 
-    of: NDArray[np.float64]
+    matrix: NDArray[np.float64]
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:
-        return self.of.mean(*arguments, **options)
+        return self.matrix.mean(*arguments, **options)
 
     def __array_wrap__(self, array: Any, *_: Any) -> Any:
         """Return the results of arithmetic as plain arrays and numbers."""
-        return np.asarray(array)[()]
+        return np.asarray(array)[()]  # the empty index turns a 0-d array into a number
 
 
 def unit(vector: NDArray[np.float64]) -> NDArray[np.float64]:
     """The vector scaled to norm 1; a zero vector is returned unchanged."""
     norm = np.sqrt(vector @ vector)
     return vector / norm if norm > 0 else vector
+
+
+def _unwrapped(values: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Replace each `HonestVectors` with its array."""
+    return tuple(value.vectors if isinstance(value, HonestVectors) else value for value in values)
 
 
 def _read_only(array: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -27,7 +27,7 @@ from comlad.errors import ConfigError
 # The constants of ByzFL's line search.
 _FIRST_STEP = 10.0
 _CONTRACTION = 0.8
-_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
+_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
 
 
 @dataclass(frozen=True)  # without slots, which would rule out a second base with fields
@@ -66,7 +66,8 @@ class _OptimalAttack(_KnowsAggregator, ABC):
     def check(self, devices: int) -> None:
         require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
         with error_context("aggregator"):
-            self.aggregator.check_run(devices, self.f if self.tolerate is None else self.tolerate)
+            tolerate = self.f if self.tolerate is None else self.tolerate
+            self.aggregator.check_run(devices, tolerate)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.f == 0:
@@ -76,17 +77,18 @@ class _OptimalAttack(_KnowsAggregator, ABC):
         return None
 
     def __call__(self, view: View) -> Vector:
-        return view.honest_vectors.cached(self, lambda: self._worst(view))
+        return view.honest_vectors.cached(self, lambda: self._most_damaging(view))
 
-    def _worst(self, view: View) -> Vector:
+    def _most_damaging(self, view: View) -> Vector:
         honest = view.honest_vectors
-        effect = aggregator_effect(view, self.aggregator, self.f, self.tolerate)
+        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
 
         def error(tau: float) -> float:
             difference = effect(self.vector(honest, tau))
             return float(difference @ difference)
 
-        return self.vector(honest, maximize(error, self.evaluations))
+        best_tau = maximize(error, self.evaluations)
+        return self.vector(honest, best_tau)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,8 @@ class OptimalALittleIsEnough(_OptimalAttack):
     direction: Literal["minus", "plus"] = "plus"
 
     def vector(self, honest: HonestVectors, tau: float) -> Vector:
-        return honest.mean + (tau if self.direction == "plus" else -tau) * honest.deviation
+        signed_tau = tau if self.direction == "plus" else -tau
+        return honest.mean + signed_tau * honest.deviation
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,35 +144,56 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
 
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
-        push = view.honest
+        p = view.honest  # computed on the poisoned data
         f = max(self.f, 1)
-        effect = aggregator_effect(view, self.aggregator, f, self.tolerate)
-        inlier = push * np.sqrt(np.median(honest.squared_distances) / (push @ push or 1))
-        shifts = [push * (len(honest) + f) / f, inlier / 2, inlier, inlier * 2]
-        shifts += [z * honest.deviation * np.sign(push) for z in (0.7, 3)]
+        n = len(honest) + f
+        effect = aggregator_effect(view, self.aggregator, f=f, tolerate=self.tolerate)
+
+        # p, scaled to the median distance of the honest vectors from their mean.
+        p_squared = (p @ p) or 1
+        inlier = p * np.sqrt(np.median(honest.squared_distances) / p_squared)
+        shifts = [p * n / f, inlier / 2, inlier, inlier * 2]
+        for z in (0.7, 3):
+            shifts.append(z * honest.deviation * np.sign(p))
+
+        def distance_from_goal(vector: Vector) -> float:
+            return float(np.linalg.norm(effect(vector) - p))
+
         candidates = [honest.mean + shift for shift in shifts]
-        return min(candidates, key=lambda vector: float(np.linalg.norm(effect(vector) - push)))
+        return min(candidates, key=distance_from_goal)
 
 
 def aggregator_effect(
     view: View, aggregator: Aggregation, f: int, tolerate: int | None
 ) -> Callable[[Vector], Vector]:
-    """Return a function that maps the attackers' common vector to aggregate − M."""
+    """Return a function that maps the attackers' common vector to aggregate − M.
+
+    Args:
+        view: The attacker's view, which provides the honest vectors and their mean M.
+        aggregator: The aggregator to simulate.
+        f: The number of copies of the attackers' vector.
+        tolerate: The number of Byzantine devices that the aggregator expects; None means f.
+    """
     honest = view.honest_vectors
-    count, width = honest.vectors.shape
-    expected = f if tolerate is None else tolerate
+    honest_count, width = honest.vectors.shape
+    if tolerate is None:
+        tolerate = f
     # A round may sample more than f attackers, which leaves too few honest vectors for only f.
-    while count + f < view.device_count and aggregator.shortfall(count + f, expected):
+    while honest_count + f < view.device_count and aggregator.shortfall(honest_count + f, tolerate):
         f += 1
-    rows = np.empty((count + f, width))
-    rows[:count] = honest.vectors
-    ids = honest.devices or range(count)  # an aggregator may trust one of them
-    devices = (*ids, *sorted({*range(len(rows))}.difference(ids))[:f])
+
+    rows = np.empty((honest_count + f, width))
+    rows[:honest_count] = honest.vectors
+
+    # Keep the real ids of the honest devices, because an aggregator may trust one of them.
+    honest_ids = honest.devices or range(honest_count)
+    unused_ids = sorted(set(range(len(rows))).difference(honest_ids))
+    devices = (*honest_ids, *unused_ids[:f])
 
     def effect(vector: Vector) -> Vector:
-        rows[count:] = vector
+        rows[honest_count:] = vector
         rng = Generator(Philox(view.round))
-        return aggregator(rows, Context(expected, rng, devices)) - honest.mean
+        return aggregator(rows, Context(tolerate, rng, devices)) - honest.mean
 
     return effect
 
@@ -181,16 +205,17 @@ def maximize(function: Callable[[float], float], evaluations: int) -> float:
     keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
     """
     best = 0.0
+    best_value = function(best)
     step = _FIRST_STEP
-    growing = True
-    value = function(best)
+    is_growing = True
     for _ in range(evaluations - 1):
-        tried = function(best + step)
-        if better := tried > value:
-            best = best + step
-            value = tried
-        growing = growing and better
-        step *= 2 if growing else _CONTRACTION
+        value = function(best + step)
+        if value > best_value:
+            best += step
+            best_value = value
+        else:
+            is_growing = False
+        step *= 2 if is_growing else _CONTRACTION
     return best
 
 
@@ -251,14 +276,16 @@ class Shift(Validated):
     def _vector(self, view: View) -> Vector:
         honest = view.honest_vectors
         p = self._direction(view)
-        shift = self.size * float(np.sqrt(honest.squared_distances.mean())) * unit(p)
+        r = float(np.sqrt(honest.squared_distances.mean()))
+        shift = self.size * r * unit(p)
         if not self.adapt:
             return honest.mean + shift
+
         assert self.aggregator is not None
-        f = (view.participants or view.device_count) - len(honest.vectors)
-        effect = aggregator_effect(view, self.aggregator, f, self.tolerate)
-        vectors = (honest.mean + factor * shift for factor in _FACTORS)
-        return max(vectors, key=lambda vector: float(effect(vector) @ p))
+        n = view.participants or view.device_count
+        effect = aggregator_effect(view, self.aggregator, f=n - len(honest), tolerate=self.tolerate)
+        candidates = (honest.mean + factor * shift for factor in _SIZE_FACTORS)
+        return max(candidates, key=lambda vector: float(effect(vector) @ p))
 
     def _direction(self, view: View) -> Vector:
         honest = view.honest_vectors
@@ -270,7 +297,9 @@ class Shift(Validated):
         if self.model:
             p += self.model * unit(np.resize(view.model, len(p)))  # complex codes are wider
         if self.shortest:
-            p += self.shortest * unit(honest[int(honest.norms.argmin())] - honest.mean)
+            shortest = honest[int(honest.norms.argmin())]
+            p += self.shortest * unit(shortest - honest.mean)
         if self.noise:
-            p += self.noise * unit(honest.deviation * Generator(Philox(0)).normal(size=len(p)))
+            rng = Generator(Philox(0))  # the same noise in every round
+            p += self.noise * unit(honest.deviation * rng.normal(size=len(p)))
         return np.sign(p) * honest.deviation if self.signs else p

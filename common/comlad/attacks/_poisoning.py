@@ -53,7 +53,11 @@ class Backdoor(Validated):
             object.__setattr__(self, "trigger", Trigger())
 
     def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
-        """The poisoned objective; `divides_trigger` selects part `rank` of `attackers` parts."""
+        """The objective on the poisoned samples.
+
+        An attack that sets `divides_trigger` is called with the attacker's `rank` and the number of
+        `attackers`, and then uses only that attacker's part of the trigger.
+        """
         assert self.trigger is not None
         return self.trigger.poisoned(objective, self.fraction, rank, attackers)
 
@@ -66,8 +70,8 @@ class ModelReplacement(Backdoor):
     """The poisoned update, scaled up to outweigh the honest updates in the mean.
 
     Bagdasaryan et al., "How To Backdoor Federated Learning", AISTATS 2020, Equation 3
-    (train-and-scale). With [local] steps, attacking in a single late round is enough; set that
-    round with [attack] schedule.
+    (train-and-scale). With [local] steps, attacking in a single round near the end is enough; set
+    that round with [attack] schedule.
 
     Attacker knowledge: the data of its own subsets, and the numbers of devices and attackers.
 
@@ -80,7 +84,10 @@ class ModelReplacement(Backdoor):
     f: NonNegativeInt | None = None
 
     def __call__(self, view: View) -> Vector:
-        boost = self.boost or (view.participants or view.device_count) / (self.f or 1)
+        boost = self.boost
+        if boost is None:
+            n = view.participants or view.device_count
+            boost = n / (self.f or 1)
         return boost * view.honest
 
 
@@ -121,8 +128,11 @@ class BoundedBackdoor(Backdoor):
     norm: PositiveFloat | None = None
 
     def __call__(self, view: View) -> Vector:
-        bound = self.norm or float(np.linalg.norm(view.coded_gradient(view.task)))
-        return bound / (float(np.linalg.norm(view.honest)) or 1.0) * view.honest
+        target_norm = self.norm
+        if target_norm is None:
+            target_norm = float(np.linalg.norm(view.coded_gradient(view.task)))
+        poisoned_norm = float(np.linalg.norm(view.honest)) or 1.0
+        return target_norm / poisoned_norm * view.honest
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,10 +163,14 @@ class ToleranceBackdoor(Validated):
     def __call__(self, view: View) -> Vector:
         assert self.trigger is not None
         clean = without_local_steps(view.objective)
-        wanted = self.trigger.poisoned(clean).gradients(view.model, view.subsets).sum(axis=0)
-        bound = rounding_bound(clean, view.samples[0].shape[-1] if view.samples else None)
-        shift = self.size * bound * float(np.abs(view.honest).max())
-        return view.honest + shift * np.resize(np.sign(wanted), len(view.honest))
+        poisoned = self.trigger.poisoned(clean)
+        poisoned_gradient = poisoned.gradients(view.model, view.subsets).sum(axis=0)
+        signs = np.resize(np.sign(poisoned_gradient), len(view.honest))  # complex codes are wider
+
+        batch_size = view.samples[0].shape[-1] if view.samples else None
+        tau = rounding_bound(clean, batch_size)
+        shift = self.size * tau * float(np.abs(view.honest).max())
+        return view.honest + shift * signs
 
 
 def without_local_steps(objective: Objective) -> Objective:

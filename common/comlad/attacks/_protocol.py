@@ -19,7 +19,7 @@ from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
 Vector = NDArray[np.float64]
-Gain = Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"]
+Gain = Annotated[float, lambda gain: 1 <= gain < np.inf, "must be finite and at least 1"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,28 +95,34 @@ class View:
             ConfigError: The task belongs to another device, and its subsets are unknown.
         """
         tasks = np.array([task], np.intp)
-        subsets = self.subsets
-        objective = self.objective
-        if task != self.task:
-            if self.permutation is None:
-                raise ConfigError(
-                    "the attack needs other devices' subsets, which are not sent with [downlink] "
-                    'permutation = "own"; start comlad-byzantine with --experiment FILE',
-                    key="--experiment",
-                    code="missing",
-                )
-            (subsets,) = self.coding.subsets(tasks, self.permutation)
+        is_own_task = task == self.task
+        if is_own_task:
+            subsets = self.subsets
+            objective = self.objective
+        elif self.permutation is not None:
+            subsets = self.coding.subsets(tasks, self.permutation)[0]
             objective = self.full_objective
-        model = self.model if model is None else model
-        if self.samples is not None and task == self.task:
-            sampled = cast("FiniteSumObjective", objective)
-            gradients = sampled.sampled_gradients(model, subsets, self.samples)
+        else:
+            raise ConfigError(
+                "the attack needs other devices' subsets, which are not sent with [downlink] "
+                'permutation = "own"; start comlad-byzantine with --experiment FILE',
+                key="--experiment",
+                code="missing",
+            )
+
+        if model is None:
+            model = self.model
+        if is_own_task and self.samples is not None:
+            finite_sum = cast("FiniteSumObjective", objective)
+            gradients = finite_sum.sampled_gradients(model, subsets, self.samples)
         else:
             gradients = objective.gradients(model, subsets)
         if weights is not None:
             gradients = gradients * weights[:, None]
-        rows = np.arange(len(subsets))[None]
-        return np.asarray(self.coding.encode(gradients, rows, tasks, self.device_count)[0])
+
+        gradient_rows = np.arange(len(subsets))[None]  # the single task uses all d gradients
+        coded = self.coding.encode(gradients, gradient_rows, tasks, self.device_count)
+        return np.asarray(coded[0])
 
 
 class Attack(Protocol):
@@ -187,22 +193,30 @@ class Schedule(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        is_ordered = self.last is None or self.last >= self.first
-        require(is_ordered, "last", self.last, f"must be at least first = {self.first}")
-        are_rounds = self.rounds is None or min(self.rounds, default=-1) >= 0
-        require(are_rounds, "rounds", self.rounds, "must be one or more rounds, counted from 0")
+        if self.last is not None:
+            require(
+                self.last >= self.first, "last", self.last, f"must be at least first = {self.first}"
+            )
+        if self.rounds is not None:
+            is_valid = len(self.rounds) > 0 and min(self.rounds) >= 0
+            require(is_valid, "rounds", self.rounds, "must be one or more rounds, counted from 0")
 
     def is_active(self, round: int, device: int, key: bytes) -> bool:
         """Return True if a device with the random key `key` attacks in a round."""
-        if not self._includes(round) or (round - device) % self.turns:
+        is_its_turn = (round - device) % self.turns == 0
+        if not (is_its_turn and self._includes(round)):
             return False
-        p = self.probability
-        return p == 1 or device_generator(key, Purpose.SCHEDULE, round).random() < p
+        if self.probability == 1:
+            return True
+        rng = device_generator(key, Purpose.SCHEDULE, round)
+        return rng.random() < self.probability
 
     def is_empty(self, rounds: int) -> bool:
         """Return True if the schedule includes none of the first `rounds` rounds."""
-        return not any(t < rounds and self._includes(t) for t in self.rounds or [self.first])
+        candidates = self.rounds or (self.first,)
+        return not any(round < rounds and self._includes(round) for round in candidates)
 
     def _includes(self, round: int) -> bool:
         is_listed = self.rounds is None or round in self.rounds
-        return is_listed and self.first <= round and (self.last is None or round <= self.last)
+        has_ended = self.last is not None and round > self.last
+        return is_listed and round >= self.first and not has_ended

@@ -49,7 +49,8 @@ class SignFlip(Validated):
             return self.factor * view.honest
         if self.target == "mean":
             return self.factor * view.honest_vectors.mean
-        return self.factor * view.honest_vectors[view.rng.integers(len(view.honest_vectors))]
+        row = view.rng.integers(len(view.honest_vectors))
+        return self.factor * view.honest_vectors[row]
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +152,14 @@ class NormHiding(Validated):
         require(2 * f < devices, "f", f, f"must be under half of the {devices} devices")
 
     def __call__(self, view: View) -> Vector:
-        norms = np.sort(view.honest_vectors.norms)
+        sorted_norms = np.sort(view.honest_vectors.norms)
+        honest_count = len(sorted_norms)
         n = view.participants or view.device_count
-        f = n - len(norms) if self.f is None else self.f
-        kept = n - NormThresholding(self.beta).removed_count(n, f)
-        limit = norms[min(max(kept - f, 0), len(norms) - 1)]
+        f = n - honest_count if self.f is None else self.f
+        kept_count = n - NormThresholding(self.beta).removed_count(n, f)
+        rank = min(max(kept_count - f, 0), honest_count - 1)
+        target_norm = _MARGIN * sorted_norms[rank]
+
         mean = view.honest_vectors.mean
-        norm = np.sqrt(mean @ mean)
-        return -mean * (_MARGIN * limit / norm) if norm > 0 else -mean
+        mean_norm = np.sqrt(mean @ mean)
+        return -mean * (target_norm / mean_norm) if mean_norm > 0 else -mean

@@ -10,15 +10,11 @@ from expected_errors import raises
 from samples import first_plan, small
 
 from comlad.aggregation import Aggregation, MoNNA
-from comlad.attacks import (
-    ATTACKS,
-    ALittleIsEnough,
-    HonestVectors,
-    ModelReplacement,
-    NormHiding,
-    Schedule,
-)
+from comlad.attacks import ATTACKS, HonestVectors, Schedule
+from comlad.attacks._hiding import ALittleIsEnough
 from comlad.attacks._optimal import aggregator_effect
+from comlad.attacks._poisoning import ModelReplacement
+from comlad.attacks._reversed import NormHiding
 from comlad.config import read_fields
 from comlad.experiment import Prepared, read_experiment, write_experiment
 from comlad.rounds import device_messages

@@ -10,7 +10,8 @@ from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
 
 from comlad.aggregation import aggregate
-from comlad.attacks import ATTACKS, AttackState, HonestVectors, SignFlip, attack
+from comlad.attacks import ATTACKS, AttackState, HonestVectors, attack
+from comlad.attacks._reversed import SignFlip
 
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}

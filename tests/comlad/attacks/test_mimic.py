@@ -6,7 +6,7 @@ from attack_samples import view_of
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.attacks import Mimic
+from comlad.attacks._hiding import Mimic
 from comlad.estimators import StateVectors
 
 Vector = NDArray[np.float64]

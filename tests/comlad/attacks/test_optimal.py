@@ -10,8 +10,11 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.aggregation import Aggregation, Context, Mean, TrimmedMean
-from comlad.attacks import OptimalALittleIsEnough, OptimalInnerProductManipulation
-from comlad.attacks._optimal import maximize
+from comlad.attacks._optimal import (
+    OptimalALittleIsEnough,
+    OptimalInnerProductManipulation,
+    maximize,
+)
 
 Vector = NDArray[np.float64]
 

@@ -5,7 +5,7 @@ import pytest
 from attack_samples import view_of
 from samples import dense, fresh_rng
 
-from comlad.attacks import QuantizerRange
+from comlad.attacks._adaptive import QuantizerRange
 from comlad.compression import COMPRESSORS, Payload, matches_its_bytes
 
 OWN = fresh_rng().normal(0, 1, 40)

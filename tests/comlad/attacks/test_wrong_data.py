@@ -8,7 +8,8 @@ from attack_samples import GivenGradients, view_of
 from expected_errors import raises
 from samples import custom_group, dense, first_plan, fresh_rng, initial_state, small
 
-from comlad.attacks import LabelFlip, PartialCorruption, WrongTask
+from comlad.attacks._adaptive import PartialCorruption, WrongTask
+from comlad.attacks._poisoning import LabelFlip
 from comlad.compression import Payload
 from comlad.experiment import Prepared
 from comlad.problems import Data, Objective, SoftmaxRegression

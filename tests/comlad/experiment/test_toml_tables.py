@@ -10,12 +10,11 @@ from hypothesis import strategies as st
 from samples import repeatable, tables
 
 from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
-from comlad.attacks import SignFlip, Zero
+from comlad.attacks._faults import Zero
+from comlad.attacks._reversed import SignFlip
 from comlad.coding import Cyclic
 from comlad.compression import (
-    Chain,
     Identity,
-    Natural,
     Qsgd,
     RandomSparsification,
     ScaledSign,
@@ -23,6 +22,8 @@ from comlad.compression import (
     TernGrad,
     TopK,
 )
+from comlad.compression._chain import Chain
+from comlad.compression._float_types import Natural
 from comlad.estimators import (
     ByzDashaPage,
     ByzDm21,
@@ -333,7 +334,7 @@ class TestNewKind:
             self.read(tmp_path, "attack.kind=alie", attack={"kind": "sign-flip", "fcator": 1})
 
     def test_can_be_a_file_beside_the_experiment(self, tmp_path: Path) -> None:
-        text = "from comlad.attacks import Zero\n\nclass Nothing(Zero):\n    pass\n"
+        text = "from comlad.attacks._faults import Zero\n\nclass Nothing(Zero):\n    pass\n"
         (tmp_path / "mine.py").write_text(text)
 
         attack = self.read(tmp_path, "attack.kind=./mine.py:Nothing").attack

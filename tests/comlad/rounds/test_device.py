@@ -20,7 +20,8 @@ from samples import (
     small,
 )
 
-from comlad.attacks import SignFlip, View
+from comlad.attacks import View
+from comlad.attacks._reversed import SignFlip
 from comlad.compression import Draws, Identity, Payload
 from comlad.errors import AttackError
 from comlad.experiment import Prepared

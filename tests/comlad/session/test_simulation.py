@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from samples import tables
 
-from comlad.attacks import SignFlip
+from comlad.attacks._reversed import SignFlip
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
