@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 
 from numpy.random import default_rng
@@ -75,32 +74,49 @@ class AuditDriver(ServerHook):
         self._directory = directory
         self._keys: dict[int, DeviceKey] = {}  # by device id
         self._uploads: dict[StateRequest, _Upload] = {}
+
         state = self._method.state
-        vectors = state.vectors + state.has_optimizer  # an optimizer also keeps a counter
+        vectors = state.vectors
+        if state.has_optimizer:  # an optimizer also keeps a counter
+            vectors += 1
         self._max_bytes = estimator_state_bound(self._method.width, vectors)
+
         self._seconds = math.inf  # the duration of the last computation
         # The duration of a round excludes audits, which an attacker could prolong.
         self._audited_at = -math.inf
         self._longest_round_s = 0.0
         self._is_stopped = False
         self._build = describe_build()
+
         # Attackers may know the seed, so the draws come from the operating system.
         auditor.generator = lambda _: default_rng(secrets.randbits(128))
-        auditor.restart(findings := read_findings(directory))
+
+        findings = read_findings(directory)
+        auditor.restart(findings)
         for finding in findings:  # the server may have died right after writing one
-            if finding.out and (key := read_key(directory, finding)):
+            if not finding.out:
+                continue
+            if key := read_key(directory, finding):
                 auditor.ban_with(finding, key.devices)
                 self._revoke(finding, key)
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Remember the devices' certificate: all devices that it names are banned together."""
-        if (identity := call.identity) is None:
+        if call.identity is None:
             return
+
         count = self._method.device_count
-        named = frozenset(i for ids in identity.ranges for i in ids[:count] if i < count)
+        named: set[int] = set()
+        for ids in call.identity.ranges:
+            # The slice avoids iterating over a huge range.
+            named.update(device for device in ids[:count] if device < count)
+        in_certificate = frozenset(named)
+
         for device in devices:
-            before = self._keys[device].devices if device in self._keys else named
-            self._keys[device] = DeviceKey(call.serial_number, before & named)
+            banned_together = in_certificate
+            if device in self._keys:
+                banned_together = self._keys[device].devices & in_certificate
+            self._keys[device] = DeviceKey(call.serial_number, banned_together)
 
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         """Refuse a process whose honest replies could fail an audit."""
@@ -110,13 +126,15 @@ class AuditDriver(ServerHook):
             raise MessageError(reason, status, key="audited", code="missing")
         if rounds_alike(self._method, claims.arithmetic, self._build, is_match=is_match):
             return
+
         if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
             self._auditor.heterogeneous.update(devices)
         elif not self._auditor.heterogeneous.issuperset(devices):
             ids = sorted({*self._auditor.heterogeneous, *devices})
-            fix = f", or start the server with audit.heterogeneous = {ids}"
             if risk := arithmetic_risk(self._method):
                 fix = f" (audits cannot allow a tolerance, because {risk})"
+            else:
+                fix = f", or start the server with audit.heterogeneous = {ids}"
             reason = (
                 "this host's floating-point results may differ from the server's, so its updates "
                 f"would fail audits; use the server's CPU type and builds, {self._build}{fix}"
@@ -133,40 +151,56 @@ class AuditDriver(ServerHook):
         devices = self._connections.roster.devices
         now = time.monotonic()
         # An honest device may first have to finish its next reply.
-        silence_s = 2 * (devices.deadline_s or max(SILENCE_S / 2, self._longest_round_s))
-        timer_of = cache(lambda _: ProgressTimer(now, silence_s, devices.min_bytes_per_s))
-        stream_of = self._connections.stream_of
-        byte_count = closed.opened.byte_count
-        self._uploads = {
-            request: _Upload(byte_count, timer_of(stream_of(request.device)))
-            for request in self._auditor.audit.wanted()
-        }
+        round_s = devices.deadline_s or max(SILENCE_S / 2, self._longest_round_s)
+        silence_s = 2 * round_s
+
+        timers: dict[Stream | None, ProgressTimer] = {}
+        self._uploads = {}
+        for request in self._auditor.audit.wanted():
+            stream = self._connections.stream_of(request.device)
+            if stream not in timers:
+                timers[stream] = ProgressTimer(now, silence_s, devices.min_bytes_per_s)
+            self._uploads[request] = _Upload(closed.opened.byte_count, timers[stream])
         self._send_requests()
 
     def _send_requests(self) -> float:
         """Request each missing state from its device's current stream; return the time to wait."""
-        end = now = time.monotonic()
+        now = time.monotonic()
+        wait_until = now
         for request, upload in self._uploads.items():
             if upload.is_complete:
                 continue
-            if (stream := self._connections.stream_of(device := request.device)) is None:
+            stream = self._connections.stream_of(request.device)
+            if stream is None:
                 upload.awaited_until = min(upload.awaited_until, now + _RECONNECT_S)
             elif stream is not upload.stream:
-                upload.stream = stream
-                upload.data = bytearray()
-                upload.awaited_until = math.inf
-                with suppress(ConnectionError):
-                    stream.send(message := encode_state_request(request))
-                    stream.due_chunks += self._max_bytes // STATE_CHUNK_BYTES + 1
-                    byte_count = upload.byte_count
-                    count_state_message(byte_count, Direction.DOWN, stream.devices, device, message)
-            end = max(end, min(upload.timer.expires_at, upload.awaited_until))
-        return end - now
+                self._send_request(request, upload, stream)
+            gives_up_at = min(upload.timer.expires_at, upload.awaited_until)
+            wait_until = max(wait_until, gives_up_at)
+        return wait_until - now
+
+    def _send_request(self, request: StateRequest, upload: _Upload, stream: Stream) -> None:
+        """Restart an upload on this stream."""
+        upload.stream = stream
+        upload.data = bytearray()
+        upload.awaited_until = math.inf
+
+        message = encode_state_request(request)
+        with suppress(ConnectionError):
+            stream.send(message)
+            stream.due_chunks += self._max_bytes // STATE_CHUNK_BYTES + 1
+            count_state_message(
+                upload.byte_count, Direction.DOWN, stream.devices, request.device, message
+            )
 
     def receive(self, stream: Stream, data: bytes) -> bool:
-        """Receive a StateChunk. One that arrives too late is dropped."""
+        """Consume a message if it is a StateChunk, and return True in that case.
+
+        A chunk that the audit no longer waits for is dropped.
+        """
         if not (self._auditor.has_commitments and starts_with_event(data, "state_chunk")):
             return False
+
         chunk = parse_state_chunk(data)
         status = Status.RESOURCE_EXHAUSTED
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
@@ -175,13 +209,16 @@ class AuditDriver(ServerHook):
             raise MessageError("no state was requested from this stream", status, code="unexpected")
         if upload is None or upload.stream is not stream or upload.is_complete:
             return True
+
         count_state_message(upload.byte_count, Direction.UP, stream.devices, chunk.device_id, data)
         if len(upload.data) + len(chunk.data) > self._max_bytes:
             reason = f"the uploaded state exceeds {self._max_bytes} bytes"
             raise MessageError(reason, status, code="wrong-size")
+
         upload.data += chunk.data
         upload.is_complete = chunk.last
-        upload.timer.advance(max(len(upload.data) - upload.credited, 0), time.monotonic())
+        new_bytes = max(len(upload.data) - upload.credited, 0)
+        upload.timer.advance(new_bytes, time.monotonic())
         upload.credited = max(upload.credited, len(upload.data))
         self._connections.notify()
         return True
@@ -191,14 +228,16 @@ class AuditDriver(ServerHook):
         audit = self._auditor.audit
         if audit.record is not None:
             return
+
         while not audit.is_complete:
-            states = await self._states(audit)
+            states = await self._receive_states(audit)
             if self._seconds > _LONG_AUDIT_S or audit.lookbacks:
                 await asyncio.to_thread(self._compute, audit, states)
             else:
                 self._compute(audit, states)
             self._request_states(closed)
         self._audited_at = time.monotonic()
+
         if audit.state_bytes and closed.state.round == self._auditor.rounds:  # no round is open
             self._connections.count_traffic(closed.opened.byte_count)
         audited = self._keys.keys() & {*audit.verdicts, *audit.unanswered, *audit.first_wrong}
@@ -229,23 +268,34 @@ class AuditDriver(ServerHook):
         audit.compute(states)
         self._seconds = time.perf_counter() - started
 
-    async def _states(self, audit: RoundAudit) -> dict[int, StateVectors | None]:
+    async def _receive_states(self, audit: RoundAudit) -> dict[int, StateVectors | None]:
         """Wait until every upload is complete or has stopped making progress, and decode them."""
         with suppress(RoundError):
-            while not self._is_stopped and (seconds := self._send_requests()) > 0:
+            while not self._is_stopped:
+                seconds = self._send_requests()
+                if seconds <= 0:
+                    break
                 await self._connections.wait_for_change(seconds)
         if self._uploads:
             self._connections.notify()  # the open round must learn of a stop too
-        states = {each.device: self._decode(self._uploads.get(each)) for each in audit.wanted()}
-        return {device: state for device, state in states.items() if state or not self._is_stopped}
+
+        states = {}
+        for request in audit.wanted():
+            states[request.device] = self._decode(self._uploads.get(request))
+        if self._is_stopped:  # a missing state is then not the device's fault
+            return {device: state for device, state in states.items() if state}
+        return states
 
     def _decode(self, upload: _Upload | None) -> StateVectors | None:
-        if upload is not None and upload.is_complete:
-            with suppress(MessageError):
-                width = self._method.width
-                dtype = self._method.dtype
-                return decode_estimator_state(bytes(upload.data), width, dtype) or None
-        return None
+        """Decode an uploaded state; None if it is incomplete, invalid or empty."""
+        if upload is None or not upload.is_complete:
+            return None
+        method = self._method
+        try:
+            state = decode_estimator_state(bytes(upload.data), method.width, method.dtype)
+        except MessageError:
+            return None
+        return state or None
 
 
 class Rollbacks(ServerHook):
@@ -256,7 +306,11 @@ class Rollbacks(ServerHook):
         self._connections = connections
 
     async def closing(self) -> None:
-        """Raises RoundError if the run is stopped. A resumed run then searches again."""
+        """Search for wrong updates of suspects before the round closes.
+
+        Raises:
+            RoundError: The run was stopped. A resumed run then searches again.
+        """
         if devices := self._rollback.suspects:
             self._connections.emit("searching", devices=devices)
             steps = self._rollback.search()
@@ -265,5 +319,6 @@ class Rollbacks(ServerHook):
                 await self._connections.wait_for_change()
 
     def closed(self, closed: ClosedRound) -> None:
-        if (record := self._rollback.last) is not None:
+        record = self._rollback.last
+        if record is not None:
             self._connections.emit("rollback", **record._asdict(), reason=record.sentence)

@@ -4,6 +4,7 @@ import asyncio
 import math
 import time
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from comlad.aggregation import Aggregation
 from comlad.coding import DecodableCoding
@@ -22,6 +23,11 @@ _LARGE = 2**22
 _QUICK_S = 0.001
 
 
+class _ClaimedBuild(NamedTuple):
+    name: str
+    differs: bool  # its floating-point results differ from the server's
+
+
 class Claims:
     """The latest sample counts and scales, and the metrics and builds not yet recorded."""
 
@@ -30,33 +36,43 @@ class Claims:
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
         self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
-        self._rounds: dict[int, int] = {}  # the last round that each device reported
-        self._builds: dict[int, tuple[str, bool]] = {}  # the latest arguments of `set_build`
+        self._last_reported: dict[int, int] = {}  # the last round that each device reported
+        self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
-        self._warnings: list[str] = []  # about the weights
-        self._checked = 0  # the number of devices that these warnings cover
+        self._weight_warnings: list[str] = []
+        self._checked_devices = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
-        for claimed, latest in ((counts.samples, self.samples), (counts.held_out, self.held_out)):
-            for device in devices:
-                latest.pop(device, None)
-            latest.update(zip(devices, claimed, strict=False))
-        stated = zip(devices, counts.scales, strict=False)
-        self.scales |= {device: scales for device, scales in stated if scales}
+        """Record the counts and scales of a Ready message, which lists them by slot."""
+        for device in devices:
+            self.samples.pop(device, None)
+            self.held_out.pop(device, None)
+        self.samples.update(zip(devices, counts.samples, strict=False))
+        self.held_out.update(zip(devices, counts.held_out, strict=False))
+
+        for device, scales in zip(devices, counts.scales, strict=False):
+            if scales:
+                self.scales[device] = scales
 
     def new_weight_warnings(self, roster: Roster, aggregation: Aggregation) -> list[str]:
         """Warn about sample counts that give too much weight, if a new device has joined."""
-        known = len(self.samples.keys() | roster.samples.keys())
-        former = self._warnings
-        if known > self._checked and (weighting := roster.weighting(self.samples)):
-            self._checked = known
-            self._warnings = weighting.warnings(aggregation)
-        return [warning for warning in self._warnings if warning not in former]
+        known_devices = len(self.samples.keys() | roster.samples.keys())
+        if known_devices <= self._checked_devices:
+            return []
+        weighting = roster.weighting(self.samples)
+        if not weighting:
+            return []
+
+        previous = self._weight_warnings
+        self._checked_devices = known_devices
+        self._weight_warnings = weighting.warnings(aggregation)
+        return [warning for warning in self._weight_warnings if warning not in previous]
 
     def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
         """Record the devices' build and whether it rounds differently; return True if new."""
-        is_new = any(self._builds.get(device) != (build, differs) for device in devices)
-        self._builds |= dict.fromkeys(devices, (build, differs))
+        claimed = _ClaimedBuild(build, differs)
+        is_new = any(self._builds.get(device) != claimed for device in devices)
+        self._builds |= dict.fromkeys(devices, claimed)
         if is_new and differs:
             self._mismatched |= dict.fromkeys(devices, build)
         return is_new
@@ -67,16 +83,18 @@ class Claims:
             if report.round > open_round:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
-            if report.round > self._rounds.get(device, -1):
-                self._rounds[device] = report.round
+            if report.round > self._last_reported.get(device, -1):
+                self._last_reported[device] = report.round
                 self._reports[device] = report
 
     def take_reports(self) -> dict[int, SiteReport]:
+        """Return each device's latest report since the previous call."""
         reports = self._reports
         self._reports = {}
         return reports
 
     def take_mismatched(self) -> dict[int, str]:
+        """Return the builds that were found to round differently since the previous call."""
         builds = self._mismatched
         self._mismatched = {}
         return builds
@@ -102,36 +120,45 @@ class Fingerprints:
         """Return the match or mismatch event for a process; None if it was not compared."""
         if not claimed.fingerprint:
             return None
+
         subset = self._probe.subset_for(devices)
-        if subset not in self._by_subset and (first := self._first_of_build.get(claimed.build)):
-            first_subset, fingerprint = first
-            if fingerprint == await asyncio.shield(self._by_subset[first_subset]):
-                return None
+        if subset not in self._by_subset and await self._has_build_matched(claimed.build):
+            return None
         if subset not in self._by_subset:
             if self._once_per_build and claimed.build:
                 self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
             self._by_subset[subset] = asyncio.create_task(self._compute(subset))
         # Shielded, so that a peer cannot force a recomputation by leaving and rejoining.
-        if not (own := await asyncio.shield(self._by_subset[subset])):
+        expected = await asyncio.shield(self._by_subset[subset])
+        if not expected:
             return None
+
         fields = {"devices": list(devices), "build": printable(claimed.build) or "unknown build"}
-        if claimed.fingerprint == own:
+        if claimed.fingerprint == expected:
             return {"event": "arithmetic_match", **fields}
-        return {"event": "arithmetic_mismatch", **fields, "effect": self._effect()}
+        return {"event": "arithmetic_mismatch", **fields, "effect": self._mismatch_effect()}
+
+    async def _has_build_matched(self, build: str) -> bool:
+        """Return True if the first process with this build had the server's fingerprint."""
+        if build not in self._first_of_build:
+            return False
+        subset, fingerprint = self._first_of_build[build]
+        expected = await asyncio.shield(self._by_subset[subset])
+        return fingerprint == expected
 
     async def _compute(self, subset: int) -> bytes:
         async with self._lock:
             if self._last_seconds < _QUICK_S:
-                return self._timed(subset)
-            return await asyncio.to_thread(self._timed, subset)
+                return self._timed_fingerprint(subset)
+            return await asyncio.to_thread(self._timed_fingerprint, subset)
 
-    def _timed(self, subset: int) -> bytes:
+    def _timed_fingerprint(self, subset: int) -> bytes:
         started = time.thread_time()
         fingerprint = self._probe.fingerprint(subset)
         self._last_seconds = time.thread_time() - started
         return fingerprint
 
-    def _effect(self) -> str:
+    def _mismatch_effect(self) -> str:
         prepared = self._prepared
         text = "the run may not be bitwise reproducible"
         if isinstance(prepared.method.coding, DecodableCoding):

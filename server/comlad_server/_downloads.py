@@ -25,7 +25,8 @@ _MAX_DOUBLINGS = 4
 _FREE_COPIES = 4
 _SPARE_BYTES = 2**25
 _MIN_FETCH_BYTES = 2**20
-_PAUSE_S = 1.0, 60.0
+_FIRST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 60.0
 # The delay of the first "downloading" event, and the interval between later ones.
 _FIRST_REPORT_S = 2.0
 _REPORT_S = 10.0
@@ -35,7 +36,7 @@ _REPORT_S = 10.0
 class _Progress:
     timer: ProgressTimer
     timeouts: set[asyncio.Timeout] = field(default_factory=set)
-    offset: int = 0  # the furthest one in the dataset
+    offset: int = 0  # the furthest position in the dataset that was sent
     dataset_bytes: int = 0
 
     def expire_at(self, when: float) -> None:
@@ -53,9 +54,10 @@ class Downloads:
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
         self._sending = 0  # the number of transfers in progress
         # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
-        self._locks = WeakValueDictionary[str, asyncio.Lock]()
-        self._timeouts, self._fetched_bytes = Counter[int](), Counter[int]()  # by device id
-        self._backoff = ExponentialBackoff(*_PAUSE_S)
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._timeouts: Counter[int] = Counter()  # by device id
+        self._fetched_bytes: Counter[int] = Counter()  # by device id
+        self._backoff = ExponentialBackoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         self._next_report: asyncio.TimerHandle | None = None
 
     @asynccontextmanager
@@ -65,6 +67,7 @@ class Downloads:
         timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, self._min_rate)
         progress = self._streams.setdefault(stream, _Progress(timer))
         timeout = asyncio.timeout_at(progress.timer.expires_at)
+
         try:
             async with timeout:
                 progress.timeouts.add(timeout)
@@ -96,9 +99,16 @@ class Downloads:
         write: Callable[[bytes, int], Awaitable[None]],
         dataset: range | None = None,
     ) -> None:
-        """Write (chunk, payload size) pairs, which are encoded once the peer's last fetch ends.
+        """Send a download, once the peer's previous one has ended.
 
-        `dataset` has the offsets that are sent, if this is the dataset. Repeats are not progress.
+        Args:
+            chunks: Encodes the download as pairs of a message and its payload size.
+            write: Sends one such pair.
+            dataset: The byte offsets that are sent, if this is the dataset. Bytes that were sent
+                before do not count as progress.
+
+        Raises:
+            MessageError: The transfer is too slow, or the dataset was fetched too often.
         """
         lock = self._locks.setdefault(stream.peer, asyncio.Lock())
         async with self.while_progressing(stream) as progress, lock:
@@ -106,7 +116,8 @@ class Downloads:
                 self._throttle(stream, dataset.stop)
                 progress.dataset_bytes = dataset.stop
                 self._report_in(_FIRST_REPORT_S)
-            self._sending = self._sending + 1
+
+            self._sending += 1
             sent = 0
             try:
                 for chunk, size in chunks():
@@ -125,9 +136,12 @@ class Downloads:
                 self._fetched_bytes.update(dict.fromkeys(stream.devices, sent))
 
     def _throttle(self, stream: Stream, size: int) -> None:
-        if (seconds := self._backoff.remaining(stream.devices, _now())) > 0:
+        """Refuse a fetch during a pause, and start a pause if the device fetches too much."""
+        seconds = self._backoff.remaining(stream.devices, _now())
+        if seconds > 0:
             reason = f"the device fetched its dataset too often; try again in {seconds:.0f} s"
             raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
+
         self._fetched_bytes.update(dict.fromkeys(stream.devices, _MIN_FETCH_BYTES))
         fetched = max(self._fetched_bytes[device] for device in stream.devices)
         if fetched > _FREE_COPIES * size + _SPARE_BYTES:
@@ -139,12 +153,26 @@ class Downloads:
 
     def _report(self) -> None:
         self._next_report = None
-        if active := {stream: each for stream, each in self._streams.items() if each.dataset_bytes}:
-            devices = sorted(device for stream in active for device in stream.devices)
-            sent = sum(each.offset for each in active.values()) / 1e6
-            total = sum(each.dataset_bytes for each in active.values()) / 1e6
-            self._observe({"event": "downloading", "devices": devices, "mb": sent, "of_mb": total})
-            self._report_in(_REPORT_S)
+        devices: list[int] = []
+        sent = 0
+        total = 0
+        for stream, progress in self._streams.items():
+            if progress.dataset_bytes:
+                devices += stream.devices
+                sent += progress.offset
+                total += progress.dataset_bytes
+        if not total:
+            return
+
+        self._observe(
+            {
+                "event": "downloading",
+                "devices": sorted(devices),
+                "mb": sent / 1e6,
+                "of_mb": total / 1e6,
+            }
+        )
+        self._report_in(_REPORT_S)
 
 
 def _now() -> float:

@@ -5,20 +5,20 @@ A device that misses the end, because it is disconnected or far behind, would wa
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Any
 
 from comlad.estimators import Vector
 from comlad.experiment import Prepared
 from comlad.prediction import describe_model
-from comlad.process.tcp import ConnectionIndex
+from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.runs import SiteReport
 from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
-# The time after which a connected device counts as late, and its increase per stream.
+# The time that connected devices get to receive Finished, and its increase per stream.
 _FINISH_S = 5.0
 _FINISH_PER_STREAM_S = 0.003
 # The interval between checks for an acknowledgement.
@@ -36,6 +36,7 @@ class FinalModelSender:
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
 
     def joined(self, stream: Stream) -> None:
+        """Record whether the process of a new stream wants the model."""
         self.pending.difference_update(stream.devices)
         if stream.wants_model:
             self.pending.update(stream.devices)
@@ -48,24 +49,31 @@ class FinalModelSender:
 
     def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
         """The model as a dataset, if a stream that may fetch it has asked for its digest."""
-        if stream.wants_model and self._encode and self._encode()[1].sha256 == sha256:
-            return self._encode()[1:]
-        return None
+        if not stream.wants_model or self._encode is None:
+            return None
+        _, digest, dataset = self._encode()
+        if digest.sha256 != sha256:
+            return None
+        return digest, dataset
 
     def is_due(self, stream: Stream) -> bool:
         """Return True if the model is published, and this stream has yet to confirm it."""
         return stream.wants_model and self._encode is not None
 
     def offer(self, stream: Stream) -> None:
-        if stream.wants_model and self._encode:
-            stream.drop_round()
-            with suppress(ConnectionError):  # it does not read its messages
-                stream.send(self._encode()[0])
+        """Announce the model, in place of any unsent round, if the stream wants it."""
+        if not stream.wants_model or self._encode is None:
+            return
+        stream.drop_round()
+        with suppress(ConnectionError):  # it does not read its messages
+            announcement, _, _ = self._encode()
+            stream.send(announcement)
 
     def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
         """Receive a Report, and return True if it confirms the model."""
         if not self.is_due(stream) or round != self._rounds:
             return False
+
         stream.wants_model = False
         self.pending.difference_update(stream.devices)
         self._received.update(stream.devices)
@@ -76,8 +84,14 @@ class FinalModelSender:
         """The key `final_model` of summary.json; empty if no device asked for the model."""
         if self._encode is None or not (self._received or self.pending):
             return {}
-        devices = {"received": sorted(self._received), "missing": sorted(self.pending)}
-        return {"final_model": {"bytes": self._encode()[1].size, **devices}}
+        _, digest, _ = self._encode()
+        return {
+            "final_model": {
+                "bytes": digest.size,
+                "received": sorted(self._received),
+                "missing": sorted(self.pending),
+            }
+        }
 
 
 class UnnotifiedDevices:
@@ -92,16 +106,19 @@ class UnnotifiedDevices:
         self._is_stopped = False
 
     def expect(self, devices: Collection[int], finished: bytes) -> None:
+        """Answer every later Join with `finished`, and expect these devices to reconnect."""
         self.finished = finished
         self._devices = set(devices)
 
     async def tell(self, streams: Collection[Stream]) -> None:
         """Send Finished, and wait a few seconds. Unfinished streams continue until `close`."""
-        self._devices.update(*(each.devices for each in streams))
         sockets = ConnectionIndex()
-        self._tasks += [asyncio.create_task(self._finish(each, sockets)) for each in streams]
+        for stream in streams:
+            self._devices.update(stream.devices)
+            self._tasks.append(asyncio.create_task(self._finish(stream, sockets)))
         if streams:
-            await asyncio.wait(self._tasks, timeout=_FINISH_S + _FINISH_PER_STREAM_S * len(streams))
+            timeout_s = _FINISH_S + _FINISH_PER_STREAM_S * len(streams)
+            await asyncio.wait(self._tasks, timeout=timeout_s)
 
     def tell_later(self, stream: Stream) -> None:
         """Send Finished to a stream that was still receiving the final model."""
@@ -111,18 +128,24 @@ class UnnotifiedDevices:
         """Send Finished, and wait until it has arrived or the connection breaks."""
         assert self.finished is not None
         # gRPC considers a message sent once the kernel has it, even during an outage.
-        tcp = sockets.find(stream.peer) if stream.tcp and stream.tcp.is_remote else None
-        with closing(tcp) if tcp else nullcontext():
+        tcp = None
+        if stream.tcp and stream.tcp.is_remote:
+            tcp = sockets.find(stream.peer)
+
+        if tcp is None:
             await stream.finish(self.finished)
-            end = (info := tcp.read()).sent_once + info.unsent if tcp else 0
-            while tcp and (info := tcp.read()).acknowledged < end:
-                if not info.is_open:
-                    return
-                await asyncio.sleep(_POLL_S)
+        else:
+            with closing(tcp):
+                await stream.finish(self.finished)
+                is_delivered = await _wait_until_acknowledged(tcp)
+            if not is_delivered:
+                return
+
         self._devices.difference_update(stream.devices)
         self._changed.set()
 
     def told(self, devices: Collection[int]) -> None:
+        """Record that these devices have received Finished in answer to a Join."""
         if unnotified := sorted(self._devices.intersection(devices)):
             self._observe({"event": "told", "devices": unnotified})
             self._devices.difference_update(unnotified)
@@ -134,8 +157,10 @@ class UnnotifiedDevices:
 
     async def wait(self, seconds: float | None) -> None:
         """Wait until all devices are notified or the time is up; if None, wait for `stop`."""
-        if seconds and (unnotified := sorted(self._devices)):
+        unnotified = sorted(self._devices)
+        if seconds and unnotified:
             self._observe({"event": "staying", "devices": unnotified, "seconds": seconds})
+
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while (self._devices or seconds is None) and not self._is_stopped:
@@ -145,3 +170,16 @@ class UnnotifiedDevices:
     def close(self) -> None:
         for task in self._tasks:
             task.cancel()
+
+
+async def _wait_until_acknowledged(tcp: TcpCounter) -> bool:
+    """Wait until the peer has all bytes written so far; return False if the connection breaks."""
+    info = tcp.read()
+    end = info.sent_once + info.unsent
+    while True:
+        info = tcp.read()
+        if info.acknowledged >= end:
+            return True
+        if not info.is_open:
+            return False
+        await asyncio.sleep(_POLL_S)

@@ -45,12 +45,12 @@ _PRINTED = {*_TEXTS, "round", "metrics", "started", "resumed", "caught", "rollba
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
 # The minimum interval between two lines about rejected connections.
-_STRANGERS_S = 1.0
+_STRANGER_INTERVAL_S = 1.0
 # A straggler sends a stray reply in every round, so limit the lines per device and period.
-_STRAY_LINES = 3
-_STRAY_S = 60.0
+_MAX_STRAY_LINES = 3
+_STRAY_PERIOD_S = 60.0
 # The minimum interval between two lines about the same certificate.
-_EXPIRY_S = 86400.0
+_EXPIRY_INTERVAL_S = 86400.0
 # The longest warning, in characters.
 _MAX_WARNING = 1000
 
@@ -96,8 +96,12 @@ _DEFAULT_DEADLINE = (
     "without it until it replies or reconnects; set deadline_s to wait longer"
 )
 _ERRORS = {"no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"}
-_LEVELS = {logging.INFO: _INFO, logging.WARNING: _WARNINGS, logging.ERROR: _ERRORS}
-_LINES = {kind: (level, text) for level, texts in _LEVELS.items() for kind, text in texts.items()}
+# The log level and the template of each event.
+_LINES = {
+    **{kind: (logging.INFO, text) for kind, text in _INFO.items()},
+    **{kind: (logging.WARNING, text) for kind, text in _WARNINGS.items()},
+    **{kind: (logging.ERROR, text) for kind, text in _ERRORS.items()},
+}
 
 
 def fan_out(observers: Iterable[Observer]) -> Observer:
@@ -118,39 +122,53 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
 def event_printer(as_json: bool, json_log: bool = False) -> Observer:
     """An observer that prints the progress of the run on stdout, as text or as JSON lines."""
     # Text would repeat the log on a terminal, or corrupt a JSON log that is merged with stdout.
-    is_logged = sys.stdout.isatty() and sys.stderr.isatty() and logger.isEnabledFor(logging.INFO)
+    is_terminal = sys.stdout.isatty() and sys.stderr.isatty()
+    is_logged = is_terminal and logger.isEnabledFor(logging.INFO)
+    prints_text = not (json_log or is_logged)
     next_round_s = 0.0
-    evaluated: Any = None  # the latest evaluated record, which may not have been printed
+    evaluated: RoundRecord | None = None  # the latest one, which may not have been printed
 
     def observe(event: Event) -> None:
         nonlocal next_round_s, evaluated
-        if (kind := event["event"]) == "round":
+        kind = event["event"]
+        if kind == "round":
             record = event["record"]
-            evaluated = record if record.metrics or record.sites else evaluated
-            if (now := time.monotonic()) < next_round_s:
+            if record.metrics or record.sites:
+                evaluated = record
+            now = time.monotonic()
+            if now < next_round_s:
                 return
             next_round_s = now + _PRINT_INTERVAL_S
             metrics = {} if evaluated is None else evaluated.progress()
             event = {"event": kind, **metrics, "round": record.round}
+
         if as_json and kind in _PRINTED:
             with suppress(BrokenPipeError):  # the run continues without its reader
                 print(json.dumps(event), flush=True)
-        elif kind in _TEXTS and not (json_log or is_logged):
+        elif kind in _TEXTS and prints_text:
             print(_format_event(_TEXTS[kind], event), flush=True)
 
     return observe
 
 
 def format_devices(devices: Sequence[int]) -> str:
-    return f"device{'s' * (len(devices) != 1)} {listed(devices)}"
+    noun = "device" if len(devices) == 1 else "devices"
+    return f"{noun} {listed(devices)}"
 
 
 def _format_event(template: str, event: Event) -> str:
-    return template.format_map(event | {"devices": format_devices(event.get("devices", ()))})
+    devices = format_devices(event.get("devices", ()))
+    return template.format_map(event | {"devices": devices})
 
 
 class EventLog:
-    """Logs events, and summarizes bursts of faults. `clock` is monotonic; `date` is Unix time."""
+    """Logs events, and summarizes bursts of faults.
+
+    Args:
+        devices: The number of devices in the run.
+        clock: Returns monotonic seconds, for rate limits.
+        date: Returns Unix time, for the expiry of certificates.
+    """
 
     def __init__(
         self,
@@ -158,30 +176,24 @@ class EventLog:
         clock: Callable[[], float] = time.monotonic,
         date: Callable[[], float] = time.time,
     ) -> None:
-        self._devices = devices
+        self._device_count = devices
         self._clock = clock
         self._date = date
-        # Stray replies by device, in the last round with any.
-        self._round = -1
-        self._stray: Counter[int] = Counter()
+        self._stray_round = -1  # the last round with a stray reply
+        self._stray: Counter[int] = Counter()  # the stray replies in that round, by device
         self._stray_lines: Counter[int] = Counter()  # by device
         self._stray_since_s = -math.inf
-        self._strangers, self._stranger_logged_s = 0, -math.inf  # since the last line about one
+        self._strangers = 0  # rejected connections since the last line about one
+        self._stranger_logged_s = -math.inf
         self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
         self._downloading: set[int] = set()  # these devices are connected, but not ready
 
     def observe(self, event: Event) -> None:
         if "reason" in event:
-            # A warning is the server's own text, and its end names the fix.
-            text = event["reason"]
-            is_own = event["event"] == "warning"
-            event = event | {"reason": printable(text, _MAX_WARNING) if is_own else printable(text)}
-        if event["event"] == "downloading":
-            self._downloading = set(event["devices"])
-        elif event["event"] in ("ready", "not_ready"):
-            self._downloading.difference_update(event["devices"])
-        elif event["event"] == "waiting":
-            event = event | {"devices": sorted(set(event["devices"]) - self._downloading)}
+            event = event | {"reason": _printable_reason(event)}
+
+        event = self._hide_downloading(event)
+
         match event["event"]:
             case "waiting" if not event["devices"]:
                 pass
@@ -193,18 +205,32 @@ class EventLog:
                 self._log_stranger(event)
             case "certificates":
                 self._log_expiring(event["expires"])
-            case "waiting" if len(event["devices"]) == self._devices:
+            case "waiting" if len(event["devices"]) == self._device_count:
                 logger.warning("no device is connected; waiting", extra=event)
             case kind if kind in _LINES:
                 level, text = _LINES[kind]
-                text = _DEFAULT_DEADLINE if "waited_s" in event else text
+                if "waited_s" in event:
+                    text = _DEFAULT_DEADLINE
                 if logger.isEnabledFor(level):
                     logger.log(level, "%s", _format_event(text, event), extra=event)
 
+    def _hide_downloading(self, event: Event) -> Event:
+        """Track the devices that are downloading, and remove them from a "waiting" event."""
+        match event["event"]:
+            case "downloading":
+                self._downloading = set(event["devices"])
+            case "ready" | "not_ready":
+                self._downloading.difference_update(event["devices"])
+            case "waiting":
+                absent = set(event["devices"]) - self._downloading
+                return event | {"devices": sorted(absent)}
+        return event
+
     def _log_round(self, record: RoundRecord) -> None:
         number = record.round
-        if self._stray and self._round <= number:
+        if self._stray and self._stray_round <= number:
             self._log_stray_counts()
+
         if logger.isEnabledFor(logging.INFO):
             fields = {
                 "event": "round",
@@ -214,10 +240,12 @@ class EventLog:
                 "seconds": record.seconds,
                 "phases": record.phases,
             }
-            if texts := describe_metrics({**record.metrics, **site_metrics(record.sites)}, 6):
+            metrics = {**record.metrics, **site_metrics(record.sites)}
+            if texts := describe_metrics(metrics, 6):
                 logger.info("round %d: %s", number, ", ".join(texts), extra=fields)
             else:
                 logger.info("round %d closed", number, extra=fields)
+
         if record.skipped is not None:
             fields = {"event": "skipped", "round": number, "reason": record.skipped}
             logger.warning("round %d skipped: %s", number, record.skipped, extra=fields)
@@ -225,52 +253,69 @@ class EventLog:
     def _log_stray(self, event: Event) -> None:
         """Log the first stray reply of a device in a round, and count the others."""
         device = event["device"]
-        if event["round"] != self._round:
+        if event["round"] != self._stray_round:
             self._log_stray_counts()
-            self._round = event["round"]
+            self._stray_round = event["round"]
         if device in self._stray:
             self._stray[device] += 1
             return
-        if (now := self._clock()) - self._stray_since_s >= _STRAY_S:
+
+        now = self._clock()
+        if now - self._stray_since_s >= _STRAY_PERIOD_S:
             self._stray_lines = Counter()
             self._stray_since_s = now
         self._stray_lines[device] += 1
-        if (lines := self._stray_lines[device]) <= _STRAY_LINES:
-            self._stray[device] = 1
-            text = "stray reply of device %d: %s%s"
-            last = "; suppressing further lines for up to a minute" * (lines == _STRAY_LINES)
-            logger.warning(text, device, event["reason"], last, extra=event)
+        lines = self._stray_lines[device]
+        if lines > _MAX_STRAY_LINES:
+            return
+
+        self._stray[device] = 1
+        note = "; suppressing further lines for up to a minute" if lines == _MAX_STRAY_LINES else ""
+        logger.warning("stray reply of device %d: %s%s", device, event["reason"], note, extra=event)
 
     def _log_stray_counts(self) -> None:
         text = "%d stray replies of device %d in round %d"
         for device, times in sorted(self._stray.items()):
             if times > 1:
-                fields = dict(event="stray", round=self._round, device=device, times=times)
-                logger.warning(text, times, device, self._round, extra=fields)
+                fields = dict(event="stray", round=self._stray_round, device=device, times=times)
+                logger.warning(text, times, device, self._stray_round, extra=fields)
         self._stray.clear()
 
     def _log_stranger(self, event: Event) -> None:
         self._strangers += 1
-        if (now := self._clock()) - self._stranger_logged_s >= _STRANGERS_S:
-            times = f" ({self._strangers} since the last report)" * (self._strangers > 1)
-            fields = event | {"times": self._strangers}
-            logger.warning("rejected connection: %s%s", event["reason"], times, extra=fields)
-            self._strangers = 0
-            self._stranger_logged_s = now
+        now = self._clock()
+        if now - self._stranger_logged_s < _STRANGER_INTERVAL_S:
+            return
+
+        note = f" ({self._strangers} since the last report)" if self._strangers > 1 else ""
+        fields = event | {"times": self._strangers}
+        logger.warning("rejected connection: %s%s", event["reason"], note, extra=fields)
+        self._strangers = 0
+        self._stranger_logged_s = now
 
     def _log_expiring(self, expires: Mapping[str, float]) -> None:
         """Warn once a day about certificates that expire soon, with one line per expiry date."""
         now = self._date()
         by_date: dict[str, dict[str, float]] = {}
-        for name, end in expires.items():
-            last = self._expiry_logged.get(name, -math.inf)
-            if end - now < EXPIRY_WARNING_S and now - last >= _EXPIRY_S:
+        for name, expiry in expires.items():
+            last_logged = self._expiry_logged.get(name, -math.inf)
+            expires_soon = expiry - now < EXPIRY_WARNING_S
+            if expires_soon and now - last_logged >= _EXPIRY_INTERVAL_S:
                 self._expiry_logged[name] = now
-                by_date.setdefault(f"{datetime.fromtimestamp(end, UTC):%Y-%m-%d}", {})[name] = end
+                date = f"{datetime.fromtimestamp(expiry, UTC):%Y-%m-%d}"
+                by_date.setdefault(date, {})[name] = expiry
+
         text = "certificates expire on %s: %s; renew them with comlad keys --sign or --renew"
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
             logger.warning(text, date, listed(list(certificates)), extra=fields)
+
+
+def _printable_reason(event: Event) -> str:
+    # A warning is the server's own text, and its end names the fix, so it may be longer.
+    if event["event"] == "warning":
+        return printable(event["reason"], _MAX_WARNING)
+    return printable(event["reason"])
 
 
 def log_table(status: RunStatus) -> None:
@@ -280,6 +325,7 @@ def log_table(status: RunStatus) -> None:
     if status.rounds_per_second is not None:
         parts.append(f"{status.rounds_per_second:.1f} rounds/s")
     parts.append(f"{status.connected} of {len(status.devices)} connected")
+
     columns: Final = ("state", "replies", "staleness", "mean_staleness", "layers", "reported")
     table = "\n".join(device_table(status, columns))
     table_logger = logger.getChild("table")

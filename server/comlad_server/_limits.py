@@ -13,20 +13,28 @@ _MAX_UNREAD_ROUNDS = 1000
 _MAX_EXCUSED_DEADLINES = 64
 
 
+class _JoinPeriod(NamedTuple):
+    start: float = -math.inf
+    joins: int = 0
+
+
 class JoinRateLimit:
     """Allows each device `max_joins` joins per period; a period starts with a join."""
 
     def __init__(self, max_joins: int, period_s: float) -> None:
         self._max_joins = max_joins
         self._period_s = period_s
-        self._periods: dict[int, tuple[float, int]] = {}  # by device: start time, number of joins
+        self._periods: dict[int, _JoinPeriod] = {}  # by device id
 
     def is_exceeded(self, devices: Collection[int], now: float) -> bool:
         """Count a join of these devices; return True if any of them has joined too often."""
         for device in devices:
-            begin, joins = self._periods.get(device, (-math.inf, 0))
-            self._periods[device] = (begin, joins + 1) if now - begin < self._period_s else (now, 1)
-        return any(self._periods[device][1] > self._max_joins for device in devices)
+            period = self._periods.get(device, _JoinPeriod())
+            if now - period.start < self._period_s:
+                self._periods[device] = _JoinPeriod(period.start, period.joins + 1)
+            else:
+                self._periods[device] = _JoinPeriod(start=now, joins=1)
+        return any(self._periods[device].joins > self._max_joins for device in devices)
 
 
 class _Suspension(NamedTuple):
@@ -47,23 +55,30 @@ class ExponentialBackoff:
         self._pruned_at = -math.inf
 
     def suspend(self, keys: Iterable[Hashable], now: float) -> None:
+        """Suspend these keys from `now` on. A current suspension is not extended."""
         forgotten = now - self._longest_s
         if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
             self._last = {key: last for key, last in self._last.items() if last.end > forgotten}
             self._pruned_at = now
+
         for key in keys:
-            end, seconds = self._last.get(key, _Suspension())
-            if end <= now:  # a current suspension is not extended
-                seconds = min(2 * seconds, self._longest_s) if end > forgotten else self._first_s
-                self._last[key] = _Suspension(now + seconds, seconds)
+            last = self._last.get(key, _Suspension())
+            if last.end > now:
+                continue
+            if last.end > forgotten:
+                seconds = min(2 * last.seconds, self._longest_s)
+            else:
+                seconds = self._first_s
+            self._last[key] = _Suspension(end=now + seconds, seconds=seconds)
 
     def remaining(self, keys: Iterable[Hashable], now: float) -> float:
         """Seconds until the last suspension of these keys ends."""
-        return max([now, *(self._last[key].end for key in keys if key in self._last)]) - now
+        ends = [self._last[key].end for key in keys if key in self._last]
+        return max([now, *ends]) - now
 
     def suspended(self, now: float) -> dict[Hashable, float]:
         """All keys that are suspended, with the seconds that remain."""
-        return {key: end - now for key, (end, _) in self._last.items() if end > now}
+        return {key: last.end - now for key, last in self._last.items() if last.end > now}
 
 
 class StragglerPolicy:
@@ -85,18 +100,24 @@ class StragglerPolicy:
         self._backoff.suspend(devices, now)
 
     def is_late(self, devices: Iterable[int], now: float) -> bool:
+        """Return True if any of these devices missed a deadline and is still excused."""
         return self._backoff.remaining(devices, now) > 0
 
     def awaited(self, connected: set[int], now: float) -> set[int]:
-        if not (seconds := self._backoff.suspended(now)):
+        """The connected devices that a round must wait for."""
+        remaining_s = self._backoff.suspended(now)
+        if not remaining_s:
             return connected
-        late = sorted(connected & seconds.keys(), key=lambda device: (-seconds[device], device))
+        stragglers = connected & remaining_s.keys()
+        longest_first = sorted(stragglers, key=lambda device: (-remaining_s[device], device))
+
         participants = self._devices.participants
         spare = self._devices.tolerated_per_round
         if self._devices.quorum is not None:
             spare = min(spare, participants - self._devices.quorum)
         absent = participants - len(connected)
-        return connected.difference(late[: max(spare - absent, 0)])
+        max_excused = max(spare - absent, 0)
+        return connected.difference(longest_first[:max_excused])
 
 
 class RejectionBudget:
@@ -109,7 +130,7 @@ class RejectionBudget:
     def __init__(self, devices: int) -> None:
         self.due_replies = 0  # replies still expected for the rounds that were sent
         self._devices = devices
-        self._left = 4 * devices + 4
+        self._strays_left = 4 * devices + 4
 
     def round_sent(self) -> None:
         self.due_replies = min(self.due_replies + self._devices, _MAX_UNREAD_ROUNDS * self._devices)
@@ -119,10 +140,11 @@ class RejectionBudget:
         if not rejections:  # a reply to the open round, so no older reply will follow
             self.due_replies = 0
             return
+
         allowed = min(self.due_replies, rejections)
         self.due_replies -= allowed
-        self._left -= rejections - allowed
-        if self._left < 0:
+        self._strays_left -= rejections - allowed
+        if self._strays_left < 0:
             reason = "too many stray messages"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
 

@@ -16,43 +16,10 @@ from comlad.process.grpc_settings import (
 from comlad.process.logs import add_log_options
 from comlad.process.tcp import AUTO, add_congestion_option
 
-# The type of each placeholder in `_HELP`. An option without a placeholder is a switch.
-_TYPES = {"HOST:PORT": str, "DIR": Path, "FILE": Path, "K": int, "SECONDS": float}
-_HELP = {
-    "--listen HOST:PORT": "address for devices, such as 0.0.0.0:5757; with port 0 the system "
-    "chooses a port",
-    "--keys DIR": "certificate directory created by comlad keys, or its server/ subdirectory; "
-    "enables mutual TLS, so that only devices with a certificate from the same CA can connect",
-    "--insecure": "accept remote connections without TLS: traffic is unencrypted, and any host can "
-    "impersonate any device",
-    "--out DIR": "output directory (default: out/NAME, or out/NAME-2 and so on if that has "
-    "results)",
-    "--overwrite": "replace the results in --out",
-    "--json": "print events as JSON lines on stdout",
-    "--resume": "resume the run in --out from its last checkpoint, or start it if there is none; a "
-    "finished run is left unchanged",
-    "--resume-from FILE": "resume from this checkpoint",
-    "--checkpoint-every K": "rounds between checkpoints; 0 disables them (default: %(default)s)",
-    "--spool DIR": "store replies larger than 4 MiB in temporary files in this directory; use it "
-    "if the replies of one round do not fit in memory",
-    "--stay SECONDS": "after writing the results, wait up to this long to tell disconnected "
-    "devices that the run is over (default: %(default)g)",
-    "--hold": "after the run, keep serving devices, watchers and metrics until stopped",
-    "--count-link": "count bytes at the network interfaces; requires Linux and interfaces that "
-    "carry no other traffic",
-    "--metrics HOST:PORT": "serve Prometheus metrics over HTTP at this address",
-    "--dashboard HOST:PORT": "serve a dashboard of this run and of runs in sibling directories, and log "
-    "its URL; a copy is saved as dashboard.html in --out",
-    "--dashboard-public": "serve the dashboard without a token and without TLS",
-    "--table SECONDS": "log a table of the devices at this interval and at the end",
-    "--simulate-privacy": "derive the [privacy] noise from the seed; the run is then reproducible, "
-    "but provides no privacy",
-}
-
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The options that `serve` needs; `_HELP` describes them."""
+    """The options that `serve` needs; `option_parser` describes them."""
 
     listen: str
     out: Path
@@ -94,17 +61,105 @@ def option_parser() -> ArgumentParser:
         description="Run the parameter server of an experiment: wait for its devices, train, and "
         "write the results.",
     )
-    add = parser.add_argument
-    add("--experiment", type=Path, required=True, metavar="FILE", help="the experiment file")
+    parser.add_argument(
+        "--experiment", type=Path, required=True, metavar="FILE", help="the experiment file"
+    )
     add_change_options(parser)
-    for usage, help in _HELP.items():
-        option, _, metavar = usage.partition(" ")
-        if metavar:
-            is_required = option == "--listen"
-            add(option, type=_TYPES[metavar], required=is_required, metavar=metavar, help=help)
-        else:
-            add(option, action="store_true", help=help)
-    parser.set_defaults(checkpoint_every=50, stay=60.0)
+    parser.add_argument(
+        "--listen",
+        required=True,
+        metavar="HOST:PORT",
+        help="address for devices, such as 0.0.0.0:5757; with port 0 the system chooses a port",
+    )
+    parser.add_argument(
+        "--keys",
+        type=Path,
+        metavar="DIR",
+        help="certificate directory created by comlad keys, or its server/ subdirectory; enables "
+        "mutual TLS, so that only devices with a certificate from the same CA can connect",
+    )
+    parser.add_argument(
+        "--insecure",
+        action="store_true",
+        help="accept remote connections without TLS: traffic is unencrypted, and any host can "
+        "impersonate any device",
+    )
+    parser.add_argument(
+        "--out",
+        type=Path,
+        metavar="DIR",
+        help="output directory (default: out/NAME, or out/NAME-2 and so on if that has results)",
+    )
+    parser.add_argument("--overwrite", action="store_true", help="replace the results in --out")
+    parser.add_argument("--json", action="store_true", help="print events as JSON lines on stdout")
+    parser.add_argument(
+        "--resume",
+        action="store_true",
+        help="resume the run in --out from its last checkpoint, or start it if there is none; a "
+        "finished run is left unchanged",
+    )
+    parser.add_argument(
+        "--resume-from", type=Path, metavar="FILE", help="resume from this checkpoint"
+    )
+    parser.add_argument(
+        "--checkpoint-every",
+        type=int,
+        default=50,
+        metavar="K",
+        help="rounds between checkpoints; 0 disables them (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--spool",
+        type=Path,
+        metavar="DIR",
+        help="store replies larger than 4 MiB in temporary files in this directory; use it if the "
+        "replies of one round do not fit in memory",
+    )
+    parser.add_argument(
+        "--stay",
+        type=float,
+        default=60.0,
+        metavar="SECONDS",
+        help="after writing the results, wait up to this long to tell disconnected devices that "
+        "the run is over (default: %(default)g)",
+    )
+    parser.add_argument(
+        "--hold",
+        action="store_true",
+        help="after the run, keep serving devices, watchers and metrics until stopped",
+    )
+    parser.add_argument(
+        "--count-link",
+        action="store_true",
+        help="count bytes at the network interfaces; requires Linux and interfaces that carry no "
+        "other traffic",
+    )
+    parser.add_argument(
+        "--metrics", metavar="HOST:PORT", help="serve Prometheus metrics over HTTP at this address"
+    )
+    parser.add_argument(
+        "--dashboard",
+        metavar="HOST:PORT",
+        help="serve a dashboard of this run and of runs in sibling directories, and log its URL; "
+        "a copy is saved as dashboard.html in --out",
+    )
+    parser.add_argument(
+        "--dashboard-public",
+        action="store_true",
+        help="serve the dashboard without a token and without TLS",
+    )
+    parser.add_argument(
+        "--table",
+        type=float,
+        metavar="SECONDS",
+        help="log a table of the devices at this interval and at the end",
+    )
+    parser.add_argument(
+        "--simulate-privacy",
+        action="store_true",
+        help="derive the [privacy] noise from the seed; the run is then reproducible, but "
+        "provides no privacy",
+    )
     add_keepalive_options(parser)
     add_congestion_option(parser)
     add_log_options(parser)
@@ -112,5 +167,6 @@ def option_parser() -> ArgumentParser:
 
 
 def cannot_listen(option: str, address: str) -> ConfigError:
+    """The error for an address, given with this option, that cannot be bound."""
     message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
     return ConfigError(message, key=option, code="unavailable")

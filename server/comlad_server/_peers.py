@@ -49,6 +49,8 @@ _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 @dataclass(eq=False, slots=True)
 class Call:
+    """An admitted gRPC call and its certificate; `end` terminates the call with an error."""
+
     identity: PeerIdentity | None  # None without TLS
     serial_number: int = 0
     expires: float = 0.0  # Unix time
@@ -62,13 +64,15 @@ class Peers:
         self._directory = None if keys is None else read_keys(keys, SERVER).directory
         self._revoked = RevocationList()
         self._caught: dict[int, str] = {}  # reasons by serial number
-        self._calls = defaultdict[PeerIdentity, set[Call]](set)  # the open ones
+        self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open ones
         self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
         # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
         self._should_report = False  # set when the expiry dates may have changed
+
         if self._directory is not None:
-            if not (file := self._directory / "crl.pem").exists():
+            file = self._directory / "crl.pem"
+            if not file.exists():
                 text = "%s is missing, so revoked certificates are accepted; copy it from the CA"
                 logger.warning(text, file)
             self._read_revocations(self._directory)
@@ -82,23 +86,27 @@ class Peers:
 
         A revocation during the block calls `Call.end`, which by default cancels the block.
         """
-        if (identity := peer_identity(context, role)) is None:
+        identity = peer_identity(context, role)
+        if identity is None:
             yield Call(None)
             return
-        (pem,) = context.auth_context()["x509_pem_cert"]
+
+        (pem,) = context.auth_context()["x509_pem_cert"]  # a list with one entry
         certificate = x509.load_pem_x509_certificate(pem)
         expires = certificate.not_valid_after_utc.timestamp()
         call = Call(identity, certificate.serial_number, expires)
         if refusal := self._refusal(call):
             raise refusal
+
         calls = self._calls[identity]
-        most = _MAX_CALLS * identity.count
-        if role == "device" and len(calls) >= most:
-            reason = f"the certificate of {identity} is limited to {most} concurrent calls"
+        max_calls = _MAX_CALLS * identity.count
+        if role == "device" and len(calls) >= max_calls:
+            reason = f"the certificate of {identity} is limited to {max_calls} concurrent calls"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
+
         task = asyncio.current_task()
-        reasons = list[MessageError]()
         assert task is not None  # gRPC runs each call in one
+        reasons: list[MessageError] = []
 
         def cancel(reason: MessageError) -> None:
             reasons.append(reason)
@@ -123,9 +131,11 @@ class Peers:
         if self._directory is None or serial_number in self._caught:
             return
         self._caught[serial_number] = finding.sentence
+
+        file = self._directory / "caught" / f"{serial_number:x}.txt"
         try:
-            (folder := self._directory / "caught").mkdir(exist_ok=True)
-            (file := folder / f"{serial_number:x}.txt").write_text(f"{finding.sentence}\n", "utf-8")
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(f"{finding.sentence}\n", "utf-8")
         except OSError as error:
             text = "could not save the revocation (%s); run comlad keys DIR --revoke %d"
             logger.warning(text, error, finding.device)
@@ -134,13 +144,19 @@ class Peers:
 
     async def monitor(self, observe: Observer) -> None:
         """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
+        directory = self._directory
+        if directory is None:
+            return
+
         seen: FileTimes = ()
         reported_s = -math.inf
-        while (directory := self._directory) is not None:
-            if (times := file_times(directory, "ca.pem", "cert.pem", "crl.pem")) != seen:
+        while True:
+            times = file_times(directory, "ca.pem", "cert.pem", "crl.pem")
+            if times != seen:
                 seen = times
                 self._should_report = True
                 self._update_revocations(directory)
+
             now = time.monotonic()
             if self._should_report or now - reported_s >= _REPORT_S:
                 self._should_report = False
@@ -152,8 +168,10 @@ class Peers:
         """Read the list; raises ConfigError if it is invalid or older than the one in use."""
         file = directory / "crl.pem"
         number = self._revoked.number
-        if file_times(directory, file.name) == (None,) and not self._revoked.dates:
+        is_missing = file_times(directory, file.name) == (None,)
+        if is_missing and not self._revoked.dates:
             return  # the constructor has warned
+
         newer = read_revocation_list(file, read_keys(directory).ca)
         if newer.number < number:
             message = f"{file} (number {newer.number}) is older than the list in use ({number})"
@@ -168,9 +186,10 @@ class Peers:
             logger.warning("keeping the old revocation list: %s", error)
         if self._revoked.dates == before.dates:
             return
+
         logger.info("the revocation list now has %d entries", len(self._revoked.dates))
         for device, call in self.joined.items():
-            if (date := self._revoked.dates.get(call.serial_number)) is not None:
+            if date := self._revoked.dates.get(call.serial_number):
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for calls in self._calls.values():
             for call in list(calls):
@@ -179,11 +198,14 @@ class Peers:
                     call.end(refusal)
 
     def _refusal(self, call: Call) -> MessageError | None:
-        for number, sentence in self._caught.items():  # a renewal must not lift the ban on a key
-            if number >> SERIAL_RANDOM_BITS == call.serial_number >> SERIAL_RANDOM_BITS:
+        # Compare keys, not certificates: a renewal must not lift the ban on a key.
+        key_id = call.serial_number >> SERIAL_RANDOM_BITS
+        for serial_number, sentence in self._caught.items():
+            if serial_number >> SERIAL_RANDOM_BITS == key_id:
                 reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
                 return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
-        if (date := self._revoked.dates.get(call.serial_number)) is not None:
+
+        if date := self._revoked.dates.get(call.serial_number):
             reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
             return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
         return None
@@ -206,6 +228,7 @@ def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
     # Fail closed: any other transport type requires a certificate.
     if properties.get("transport_security_type") == [b"insecure"]:
         return None
+
     names = [name.decode("ascii", "replace") for name in properties.get("peer_uri", ())]
     try:
         (identity,) = [parse_identity(name) for name in names]
@@ -215,8 +238,11 @@ def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
             "exactly one name such as urn:comlad:devices:0; create it with comlad keys",
             Status.UNAUTHENTICATED,
         ) from None
+
     # Devices cannot watch: they must not see each other's addresses.
-    if (identity.role == "devices") != (role == "device"):
+    is_device = identity.role == "devices"
+    needs_device = role == "device"
+    if is_device != needs_device:
         reason = f"this call requires a {role} certificate, but the certificate is for {identity}"
         raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
     return identity

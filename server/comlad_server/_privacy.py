@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from comlad.datasets import is_on_devices
 from comlad.errors import MessageError, Status
@@ -21,20 +21,24 @@ from comlad_server.output_directory import SENT_ROUNDS
 from comlad_server.result_files import Results
 
 # The file counts this many rounds in advance, so that few rounds wait for the disk.
-_AHEAD = 15
+_ROUNDS_AHEAD = 15
 
 
 def with_privacy_mode(experiment: Experiment, *, simulates: bool) -> Experiment:
     """Resolve [privacy] mode: "protected" by default if the data stays on the devices."""
-    if (privacy := experiment.privacy) is None:
+    privacy = experiment.privacy
+    if privacy is None:
         return experiment
     if simulates:
         privacy.check_simulated()
     protects = is_on_devices(experiment.problem) and not simulates
-    return replace(experiment, privacy=privacy.resolved("protected" if protects else "simulated"))
+    default_mode: Final = "protected" if protects else "simulated"
+    return replace(experiment, privacy=privacy.resolved(default_mode))
 
 
 class RequireNoise(ServerHook):
+    """Refuses devices that do not claim to add privacy noise."""
+
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         if not claims.adds_noise:
             reason = "this run requires differential privacy, but the device does not add noise"
@@ -49,20 +53,23 @@ class SentRounds(ServerHook):
         self._privacy = privacy
         self._rounds = rounds
         self._path = results.directory / SENT_ROUNDS
-        self._by_device = Counter[int]()
+        self._by_device: Counter[int] = Counter()  # rounds sent since the last restart
+
         recorded = results.rounds + results.repeated_rounds  # the fallback if the file was lost
         with suppress(FileNotFoundError, ValueError):
             recorded = max(recorded, int(self._path.read_bytes()))
-        self.most = self._before = recorded
+        self._before_restart = recorded
+        self.most = recorded
+
         self._path.touch()
         self._write(recorded)
 
     def sending_round(self, devices: Iterable[int]) -> None:
         for device in devices:
             self._by_device[device] += 1
-            self.most = max(self.most, self._before + self._by_device[device])
+            self.most = max(self.most, self._before_restart + self._by_device[device])
         if self.most > self._written:
-            self._write(self.most + _AHEAD)
+            self._write(self.most + _ROUNDS_AHEAD)
 
     def stop(self) -> None:
         """Write the exact count, without the rounds that were counted in advance."""

@@ -39,11 +39,14 @@ class Recorder:
         connections.send_checkpoints(checkpoints.rounds())
 
     async def complete(self) -> None:
-        closed, self.closed = self.closed, None  # if a hook fails, the round is not recorded
-        if closed is not None:
-            for hook in self._connections.hooks:
-                await hook.complete(closed[0])
-            self.closed = closed
+        """Let the hooks finish their work on the last closed round, such as its audit."""
+        if self.closed is None:
+            return
+        closed, reply_seconds, close_seconds = self.closed
+        self.closed = None  # if a hook fails, the round is not recorded
+        for hook in self._connections.hooks:
+            await hook.complete(closed)
+        self.closed = closed, reply_seconds, close_seconds
 
     async def record(self) -> None:
         """Record the last closed round, if there is one; only one evaluation runs at a time."""
@@ -52,18 +55,20 @@ class Recorder:
             return
         closed, reply_seconds, close_seconds = self.closed
         self.closed = None
+
         is_evaluated = self._session.is_evaluated(closed)
         if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
             await self._finish_evaluation()
         if not self._session.is_resumable:  # the run has diverged
             return
+
         started = time.perf_counter()
         record = self._session.new_record(closed, reply_seconds + close_seconds)
         seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
-        record = replace(
-            record, phases=phases, mismatched_builds=self._connections.claims.take_mismatched()
-        )
+        mismatched_builds = self._connections.claims.take_mismatched()
+        record = replace(record, phases=phases, mismatched_builds=mismatched_builds)
+
         if self._evaluation is not None:
             self._waiting.append(record)
         elif not is_evaluated:
@@ -104,14 +109,16 @@ class Recorder:
             await self._saving
 
     async def _finish_evaluation(self) -> None:
-        if self._evaluation is not None:
-            if not self._evaluation.done():
-                await asyncio.wait([self._evaluation])
-            evaluation = self._evaluation
-            self._evaluation = None
-            waiting = self._waiting
-            self._waiting = []
-            self._write([evaluation.result(), *waiting])
+        evaluation = self._evaluation
+        if evaluation is None:
+            return
+        if not evaluation.done():
+            await asyncio.wait([evaluation])
+
+        held_back = self._waiting
+        self._evaluation = None
+        self._waiting = []
+        self._write([evaluation.result(), *held_back])
 
     def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
         started = time.perf_counter()
@@ -121,8 +128,8 @@ class Recorder:
         return replace(record, metrics=metrics, phases=phases)
 
     def _write(self, records: list[RoundRecord]) -> None:
-        for complete in records:
-            record = self._session.add(complete)
+        for new_record in records:
+            record = self._session.add(new_record)
             self._connections.traffic.recorded(record.round)
             self._results.add_round(record)
             self._connections.observe({"event": "round", "record": record})
@@ -135,13 +142,17 @@ class Recorder:
             return
         results = self._results
         connections = self._connections
-        if not (self._session.is_resumable and self._checkpoints.due(results.rounds, at_the_end)):
+        if not self._session.is_resumable or not self._checkpoints.due(results.rounds, at_the_end):
             return
+
         snapshot = self._session.snapshot()
         if snapshot.round != results.rounds:  # the last round could not be written to rounds.jsonl
             return
+
         connections.send_checkpoints({*self._checkpoints.rounds(), snapshot.round})
-        checkpoint = Checkpoint(snapshot, results.rounds_bytes(), connections.totals.to_table())
+        checkpoint = Checkpoint(
+            snapshot, rounds_bytes=results.rounds_bytes(), totals=connections.totals.to_table()
+        )
         self._saving = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:

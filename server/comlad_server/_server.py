@@ -28,6 +28,7 @@ from comlad_server._training import TrainingRun
 from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
 from comlad_server.audit_files import read_findings
 from comlad_server.checkpoints import (
+    Checkpoint,
     Checkpoints,
     ServerTotals,
     find_checkpoint,
@@ -47,14 +48,15 @@ _GRACE_S = 5.0
 async def run_program(prepared: Prepared, options: ServerOptions, observer: Observer) -> None:
     """Run `serve`, and stop the run on a signal."""
     loop = asyncio.get_running_loop()
-    stop = asyncio.Future[str]()
+    stop: asyncio.Future[str] = asyncio.Future()
 
     def on_signal(number: signal.Signals) -> None:
         loop.call_soon_threadsafe(stop.set_result, f"stopped by {number.name}")
 
     with exit_in_time(1, logger.error, on_signal), handle_signals():
         try:
-            check_steps(await serve(prepared, options, observer, stop))
+            summary = await serve(prepared, options, observer, stop)
+            check_steps(summary)
         finally:
             await _wait_for_calls()
 
@@ -64,52 +66,57 @@ async def serve(
 ) -> dict[str, Any]:
     """Train with the devices that connect, and return the contents of summary.json.
 
-    Setting `stop` to a reason stops the run. A run that ends early raises RoundError.
+    Args:
+        observer: Called with each event of the run.
+        stop: Setting its result to a reason stops the run.
+
+    Raises:
+        ConfigError: The options, the certificates or the output directory cannot be used.
+        RoundError: The run ended early.
     """
     transport = choose_transport(options.listen, options.keys, options.insecure)
     # Wrong certificates or a wrong --dashboard must fail before a large checkpoint is read.
     credentials = None if options.keys is None else server_credentials(options.keys)
     peers = Peers(options.keys)
-    dashboard = (
-        Dashboard(options.dashboard, options.keys, options.dashboard_public)
-        if options.dashboard
-        else None
-    )
+    dashboard = None
+    if options.dashboard:
+        dashboard = Dashboard(options.dashboard, options.keys, is_public=options.dashboard_public)
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
+
     out = options.out
-    resumed = None
-    finished = None
-    if options.resume and options.resume_from is None:
-        finished = finished_summary(out, prepared)
-    if finished is not None:
-        prepared = with_earlier_scales(prepared, finished["experiment"]["problem"])
-    elif options.resume:
-        prepared = with_checkpoint_scales(out, prepared, options.resume_from)
-        resumed = find_checkpoint(out, prepared, options.resume_from)
+    prepared, resumed, finished = _find_earlier_run(prepared, options)
     experiment = prepared.experiment
     max_connections = connection_limit(prepared)
     server, address = listen(prepared, options, credentials, max_connections)
     tracker = StatusTracker(experiment, resumed)
     log = EventLog(experiment.devices.count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
+
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop, _GRACE_S)
         await stack.enter_async_context(operations.serving(server))
+
         if finished is not None:
             connections = _finished_run(prepared, out, finished["rounds"], operations.observe)
-            TrainingService(prepared, connections, peers).add_to(server)
+            service = TrainingService(prepared, connections, peers)
+            service.add_to(server)
             stop.add_done_callback(lambda _: connections.stop(stop.result()))
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                 tracker.restore(RunReader(out).read(), finished.get("unfinished"))
             await operations.start(server, address)
-            for kind in ("already_finished", "finished"):
-                connections.emit(kind, directory=str(out))
+            connections.emit("already_finished", directory=str(out))
+            connections.emit("finished", directory=str(out))
             await _stay(connections.unnotified, options.stay_s, operations)
             return finished
-        results = Results(out, experiment, resumed, options.resume, overwrite=options.overwrite)
+
+        results = Results(
+            out, experiment, resumed, resume=options.resume, overwrite=options.overwrite
+        )
         with results:  # unlocks the directory before --stay
-            checkpoints = Checkpoints(out, prepared, options.checkpoint_every, results.rounds)
+            checkpoints = Checkpoints(
+                out, prepared, every=options.checkpoint_every, start=results.rounds
+            )
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
             traffic = run.connections.traffic
             unnotified = run.connections.unnotified
@@ -119,6 +126,7 @@ async def serve(
             stop.add_done_callback(lambda _: run.stop(stop.result()))
             stack.callback(unnotified.close)
             stack.push_async_callback(_stay, unnotified, options.stay_s, operations)
+
             await operations.start(server, address)
             async with operations.serving_dashboard():
                 summary = await run.run(transport, max_connections)
@@ -126,15 +134,39 @@ async def serve(
     return summary
 
 
+def _find_earlier_run(
+    prepared: Prepared, options: ServerOptions
+) -> tuple[Prepared, Checkpoint | None, dict[str, Any] | None]:
+    """Find the run that --resume continues.
+
+    Returns:
+        The experiment with the feature scales of that run, its checkpoint if it is unfinished,
+        and its summary if it is finished.
+    """
+    if not options.resume:
+        return prepared, None, None
+
+    if options.resume_from is None:
+        summary = finished_summary(options.out, prepared)
+        if summary is not None:
+            return with_earlier_scales(prepared, summary["experiment"]["problem"]), None, summary
+
+    prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
+    checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
+    return prepared, checkpoint, None
+
+
 def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     count = prepared.experiment.devices.count
     connections = Connections(Session(prepared).roster, ServerTotals(count), observe)
-    for finding in (each for each in read_findings(out) if each.out):
-        connections.roster.ban(finding.device, finding.description, finding.round)
+    for finding in read_findings(out):
+        if finding.out:
+            connections.roster.ban(finding.device, finding.description, finding.round)
     connections.unnotified.expect(range(count), encode_finished(rounds))
     connections.run_is_over = True
-    connections.traffic.close((), Totals(0))  # the summary is final
+    connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final
+
     with suppress(OSError, ValueError):  # devices are then only told that the run is over
         model = np.load(out / "model.npy", mmap_mode="r")
         path = out / "buffers.npy"
@@ -146,7 +178,7 @@ def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer)
 async def _stay(
     unnotified: UnnotifiedDevices, seconds: float | None, operations: Operations
 ) -> None:
-    """Keep answering late devices after the final results are written."""
+    """Keep answering reconnecting devices after the final results are written."""
     if unnotified.finished is not None and seconds != 0:
         await operations.end()
         await unnotified.wait(seconds)

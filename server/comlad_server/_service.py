@@ -54,17 +54,20 @@ class TrainingService:
         self._connections = connections
         self._peers = peers
         peers.on_revoked = connections.roster.revoke
+
         problem = prepared.experiment.problem
         needs_samples = states_samples_at_join(problem)
         columns = len(open_columns(problem))
         self._parse_ready = partial(parse_ready, needs_samples=needs_samples, columns=columns)
+
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
         # Cached: if every join hashed the data, one process could slow down the server.
         self._describe = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
         self._welcome = shared_welcome(prepared)
         self._fingerprints = Fingerprints(prepared)
+
         # A join allocates memory for an untrusted peer, so each peer gets one at a time.
-        self._join_locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._join_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._downloads = Downloads(connections.roster.devices.min_bytes_per_s, connections.observe)
 
     def add_to(self, server: grpc.aio.Server) -> None:
@@ -93,6 +96,7 @@ class TrainingService:
             stream.send(message)
 
     async def train(self, _: AsyncIterator[bytes], context: _Context) -> None:
+        """Serve the stream of one device process, from its Join until either side ends it."""
         peer = context.peer()
         try:
             with self._peers.admitted(context, "device") as call:
@@ -102,25 +106,11 @@ class TrainingService:
             await abort(context, error)
 
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
+        """Send a stream's training data or the final model, whichever has the requested digest."""
         try:
             with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
                 stream = self._connections.of_token(request.token, call.identity)
-                subsets = self._prepared.subsets_for(stream.devices)
-                offset = request.offset
-                final = self._connections.final.dataset(stream, request.sha256)
-                (size, sha256), small = final or self._describe(subsets)
-                if sha256 != request.sha256:
-                    reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
-                    raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
-                if offset > size:
-                    reason = f"the offset {offset} exceeds the dataset's size of {size} bytes"
-                    raise MessageError(reason, key="offset", code="wrong-size")
-                await self._downloads.send(
-                    stream,
-                    lambda: (small or self._dataset(subsets)).chunks(offset),
-                    lambda chunk, _: context.write(chunk),
-                    range(offset, size),
-                )
+                await self._send_dataset(stream, request, context)
         except MessageError as error:
             if error.code != "stopped":  # a slow device is not a stranger
                 self._connections.reject_stranger(f"{context.peer()}: FetchDataset: {error}")
@@ -129,6 +119,7 @@ class TrainingService:
     async def fetch_estimator_state(
         self, request: pb.FetchEstimatorStateRequest, context: _Context
     ) -> None:
+        """Send the server's copy of an estimator state to a device that has lost its own."""
         connections = self._connections
         device = request.device_id
         try:
@@ -152,15 +143,40 @@ class TrainingService:
         self._connections.traffic.retransmitted(context.peer(), request)
         return b""
 
+    async def _send_dataset(
+        self, stream: Stream, request: pb.FetchDatasetRequest, context: _Context
+    ) -> None:
+        subsets = self._prepared.subsets_for(stream.devices)
+        final_model = self._connections.final.dataset(stream, request.sha256)
+        digest, cached = final_model or self._describe(subsets)
+
+        offset = request.offset
+        if digest.sha256 != request.sha256:
+            reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
+            raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
+        if offset > digest.size:
+            reason = f"the offset {offset} exceeds the dataset's size of {digest.size} bytes"
+            raise MessageError(reason, key="offset", code="wrong-size")
+
+        await self._downloads.send(
+            stream,
+            chunks=lambda: (cached or self._dataset(subsets)).chunks(offset),
+            write=lambda chunk, _: context.write(chunk),
+            dataset=range(offset, digest.size),
+        )
+
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)
-        stream = Stream(devices, context.write, context.peer(), join.process_key)
-        stream.wants_model, unnotified = join.wants_model, self._connections.unnotified
+        stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
+        stream.wants_model = join.wants_model
+
+        unnotified = self._connections.unnotified
         if unnotified.finished is not None and not self._connections.final.is_due(stream):
             with _WHILE_CONNECTED:
                 await context.write(unnotified.finished)
                 unnotified.told(devices)
             return
+
         with self._connections.traffic.counting(stream):
             await self._serve_stream(stream, context, call)
 
@@ -169,14 +185,23 @@ class TrainingService:
             stream.backoff_keys = (*stream.devices, call.identity)
         # The certificate's owner may have lost a connection that still looks open here.
         resume = self._connections.join(stream, replace=call.identity is not None)
+
         devices = stream.devices
-        token = stream.token
-        shared = self._welcome
         digest, _ = self._describe(self._prepared.subsets_for(devices))
-        stream.send(encode_welcome(self._prepared, devices, digest, token, resume, shared=shared))
+        stream.send(
+            encode_welcome(
+                self._prepared,
+                devices,
+                dataset=digest,
+                token=stream.token,
+                resume=resume,
+                shared=self._welcome,
+            )
+        )
         self._peers.joined |= dict.fromkeys(devices, call)
         for hook in self._connections.hooks:
             hook.joined(devices, call)
+
         call.end = partial(self._connections.revoke, stream)
         reader = asyncio.create_task(self._read(stream, context))
         stream.on_end = reader.cancel
@@ -186,6 +211,7 @@ class TrainingService:
             reader.cancel()
             self._downloads.close(stream)
             self._connections.leave(stream)
+
         # The reader is cancelled if the server ends the stream.
         error = stream.end_reason if reader.cancelled() else reader.exception()
         if isinstance(error, MessageError):
@@ -205,6 +231,7 @@ class TrainingService:
             raise MessageError(reason, Status.UNAVAILABLE, key="join", code="missing") from error
         if not isinstance(data, bytes):
             raise MessageError("the stream ended before sending Join", key="join", code="missing")
+
         request = parse_request(data, MAX_JOIN_BYTES)
         devices = parse_join(request, self._prepared.experiment.devices.count, identity)
         return devices, request.join
@@ -213,8 +240,11 @@ class TrainingService:
         self, subsets: Sequence[int]
     ) -> tuple[DatasetDigest, EncodedDataset | None]:
         """The digest of a dataset, and the dataset itself if it is small enough to cache."""
-        digest = (dataset := self._dataset(subsets)).digest()
-        return digest, dataset if digest.size <= _MAX_CACHED_BYTES else None
+        dataset = self._dataset(subsets)
+        digest = dataset.digest()
+        if digest.size > _MAX_CACHED_BYTES:
+            return digest, None
+        return digest, dataset
 
     def _dataset(self, subsets: Sequence[int]) -> EncodedDataset:
         return encode_dataset(self._prepared.training_data(subsets))
@@ -229,7 +259,11 @@ class TrainingService:
                 return
             claims = self._parse_ready(data, len(stream.devices))
             await self._admit(stream, claims)
-            while isinstance(data := await context.read(), bytes):
+
+            while True:
+                data = await context.read()
+                if not isinstance(data, bytes):  # the end of the stream
+                    return
                 stream.message_bytes += len(data)
                 if starts_with_event(data, "report"):
                     connections.receive_report(stream, data)
@@ -245,10 +279,12 @@ class TrainingService:
         devices = stream.devices
         event = await self._fingerprints.compare(devices, claims.arithmetic)
         is_match = event is not None and event["event"] == "arithmetic_match"
-        if event and connections.claims.set_build(devices, event["build"], not is_match):
+        if event and connections.claims.set_build(devices, event["build"], differs=not is_match):
             connections.observe(event)
+
         for hook in connections.hooks:
             hook.admit(devices, claims, is_match)
+
         connections.claims.set_counts(devices, claims)
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)

@@ -28,16 +28,19 @@ class SlowDevices:
         self._late_replies: Counter[int] = Counter()  # by the first device of a process
 
     def overdue(self, exchange: Exchange) -> None:
+        """Record that an exchange has missed its deadline."""
         self._overdue.update(dict.fromkeys(exchange.devices, exchange))
         exchange.missed_at = time.monotonic()
 
     def replied_late(self, exchange: Exchange) -> None:
         """Log a process's first late reply, and then the second, fourth, eighth and so on."""
-        if self._overdue.get(first := exchange.devices[0]) is not exchange:
+        first_device = exchange.devices[0]
+        if self._overdue.get(first_device) is not exchange:
             return
+
         self._measured.update(dict.fromkeys(exchange.devices, exchange))
-        self._late_replies[first] += 1
-        if self._late_replies[first].bit_count() == 1:
+        self._late_replies[first_device] += 1
+        if _is_power_of_two(self._late_replies[first_device]):
             subject = f"{format_devices(exchange.devices)} replied after the deadline"
             self._warn([f"{subject}: {self._advice(exchange)}"])
 
@@ -47,40 +50,62 @@ class SlowDevices:
         max_staleness = closed.opened.plan.max_staleness
         if not (max_staleness and cohort.too_late):
             return
+
         self._expired.update(cohort.too_late.keys())
-        if devices := sorted(i for i in cohort.too_late if self._expired[i].bit_count() == 1):
+        devices = [device for device in cohort.too_late if _is_power_of_two(self._expired[device])]
+        if devices:
+            devices.sort()
             rounds = cohort.round - min(cohort.too_late[device] for device in devices)
             advice = staleness_advice(2 * rounds + 1, max_staleness)
             self._warn([f"{format_devices(devices)} replied {rounds} rounds late: {advice}"])
 
     def warnings(self, totals: Totals) -> list[str]:
         """Explain why devices were missing in most of their rounds, with one line per cause."""
-        # The run's summary covers the devices that are too slow for the grace period.
-        rare = [
-            i for i in totals.rarely_counted() if totals.needed_staleness[i] <= self._max_staleness
-        ]
-        slow = [i for i in rare if i in self._measured]
-        unfinished = [i for i in rare if i in self._overdue and i not in self._measured]
-        absent = [i for i in rare if i not in self._overdue]
-        causes = [(absent, "no update arrived in the other rounds; check the device log")]
+        slow = []
+        unfinished = []
+        absent = []
+        for device in totals.rarely_counted():
+            # The run's summary covers the devices that are too slow for the grace period.
+            if totals.needed_staleness[device] > self._max_staleness:
+                continue
+            if device in self._measured:
+                slow.append(device)
+            elif device in self._overdue:
+                unfinished.append(device)
+            else:
+                absent.append(device)
+
+        lines = []
+        if absent:
+            cause = "no update arrived in the other rounds; check the device log"
+            lines.append(f"{_describe_share(absent, totals)}: {cause}")
         if unfinished:
-            overdue = [self._overdue[i] for i in unfinished]
-            now = time.monotonic()
-            size = readable_bytes(max(each.down_bytes for each in overdue))
-            remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
-            if self._deadline_s is not None:
-                remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
-            # An abandoned reply was awaited only until the deadline.
-            seconds = max((now if x.is_owed else x.missed_at) - x.sent_at for x in overdue)
-            cause = f"a round ({size} down) still had no reply after {seconds:,.1f} s"
-            causes.append((unfinished, f"{cause}; {remedy}"))
+            cause = self._unfinished_advice([self._overdue[device] for device in unfinished])
+            lines.append(f"{_describe_share(unfinished, totals)}: {cause}")
         if slow:
-            slowest = max((self._measured[i] for i in slow), key=lambda each: each.seconds)
-            causes.append((slow, self._advice(slowest)))
-        return [f"{_share(devices, totals)}: {cause}" for devices, cause in causes if devices]
+            exchanges = [self._measured[device] for device in slow]
+            slowest = max(exchanges, key=lambda exchange: exchange.seconds)
+            lines.append(f"{_describe_share(slow, totals)}: {self._advice(slowest)}")
+        return lines
+
+    def _unfinished_advice(self, overdue: list[Exchange]) -> str:
+        now = time.monotonic()
+        waits_s = []
+        for exchange in overdue:
+            # An abandoned reply was awaited only until the deadline.
+            awaited_until = now if exchange.is_owed else exchange.missed_at
+            waits_s.append(awaited_until - exchange.sent_at)
+        size = readable_bytes(max(exchange.down_bytes for exchange in overdue))
+
+        if self._deadline_s is None:
+            remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
+        else:
+            remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
+        return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
 
     def _advice(self, exchange: Exchange) -> str:
-        down, up = map(readable_bytes, (exchange.down_bytes, exchange.up_bytes))
+        down = readable_bytes(exchange.down_bytes)
+        up = readable_bytes(exchange.up_bytes)
         measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
         enough = _round_up(_MARGIN * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:
@@ -94,13 +119,20 @@ class SlowDevices:
         )
 
 
-def _share(devices: list[int], totals: Totals) -> str:
+def _is_power_of_two(number: int) -> bool:
+    return number.bit_count() == 1
+
+
+def _describe_share(devices: list[int], totals: Totals) -> str:
     """Describe how rarely the most successful of these devices contributed."""
-    best = max(devices, key=totals.replies["accepted"].__getitem__)
-    accepted, missing = (totals.replies[kind][best] for kind in ("accepted", "missing"))
     if totals.is_asynchronous:
         accepted = max(totals.counted[device] for device in devices)
         missing = totals.rounds - totals.skipped - accepted
+    else:
+        best = max(devices, key=lambda device: totals.replies["accepted"][device])
+        accepted = totals.replies["accepted"][best]
+        missing = totals.replies["missing"][best]
+
     bound = "at most " if accepted and len(devices) > 1 else ""
     rounds = accepted + missing
     return f"{format_devices(devices)} contributed to {bound}{accepted} of {rounds} rounds"

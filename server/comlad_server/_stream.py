@@ -5,6 +5,7 @@ import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 import grpc.aio
 
@@ -18,6 +19,11 @@ from comlad_server._limits import RejectionBudget
 _MAX_QUEUED = 32
 
 
+class _QueuedRound(NamedTuple):
+    model_id: int
+    messages: Iterator[tuple[bytes, bool]]  # the flag marks the last message
+
+
 class Stream:
     """The server's end of a gRPC stream; writes in the background, so that no round waits."""
 
@@ -29,7 +35,8 @@ class Stream:
         process_key: bytes = b"",
     ) -> None:
         self.devices = devices  # by slot
-        self.peer, self.process_key = peer, process_key  # the key is empty if Join has none
+        self.peer = peer  # the address, as gRPC reports it
+        self.process_key = process_key  # empty if Join has none
         self.message_bytes = 0  # of all messages so far, in both directions
         self.token = secrets.token_bytes(16)  # identifies the stream in other calls
         self.backoff_keys: tuple[Hashable, ...] = devices  # suspended if the stream is cut off
@@ -41,24 +48,27 @@ class Stream:
         self.interface: str | None = None  # the network interface, if these are counted
         self.end_reason: MessageError | None = None  # sent to the peer if the server ends it
         self.on_end: Callable[[], object] = lambda: None
-        self._write = write  # raises grpc.aio.BaseError if the peer is gone
         self.tcp: TcpCounter | None = None  # None if the connection cannot be counted
         self.meter: MessageCounter | None = None  # counts messages once the kernel has sent them
+
+        self._write = write  # raises grpc.aio.BaseError if the peer is gone
         self._queue: deque[bytes] = deque()
-        self._checkpoints: bytes | None = None
-        self._round: tuple[int, Iterator[tuple[bytes, bool]]] | None = None  # with its model's id
-        self._sent: int | None = None  # the id of the last model that was sent completely
+        self._checkpoints: bytes | None = None  # the unsent checkpoint list
+        self._round: _QueuedRound | None = None
+        self._model_id: int | None = None  # of the last model that was sent completely
         self._takes_updates = False
         self._writer: asyncio.Task[None] | None = None
 
     def set_model(self, model_id: int | None) -> None:
         """Record the model that the process claims to have already."""
-        self._sent = model_id
+        self._model_id = model_id
         self._takes_updates = model_id is not None
 
     def base_for(self, broadcast: Broadcast) -> int | None:
         """The id of the process's model, if it can receive this round as a change to that model."""
-        return None if broadcast.has_updates and not self._takes_updates else self._sent
+        if broadcast.has_updates and not self._takes_updates:
+            return None
+        return self._model_id
 
     def send_round(
         self,
@@ -74,7 +84,7 @@ class Stream:
         messages = broadcast.messages(
             self.devices, base, lambda: self.meter or byte_count(), offset
         )
-        self._round = broadcast.model_id, messages
+        self._round = _QueuedRound(broadcast.model_id, messages)
         self.rejections.round_sent()
         self._wake_writer()
 
@@ -100,7 +110,8 @@ class Stream:
 
     async def finish(self, message: bytes) -> None:
         """Drop the current round, send the queued messages and a final one, and end the stream."""
-        self._checkpoints = self._round = None
+        self._checkpoints = None
+        self._round = None
         with suppress(ConnectionError):
             self.send(message)
         if self._writer is not None:
@@ -108,6 +119,7 @@ class Stream:
         self.on_end()
 
     def end(self, reason: MessageError) -> None:
+        """End the stream with an error, without sending the queued messages."""
         self.end_reason = reason
         self.on_end()
 
@@ -128,18 +140,21 @@ class Stream:
                 self.message_bytes += len(message)
         except grpc.aio.BaseError:  # the peer is gone
             self._queue.clear()
-            self._checkpoints = self._round = None
+            self._checkpoints = None
+            self._round = None
 
     def _next_message(self) -> bytes | None:
         if self._queue:
             return self._queue.popleft()
-        if self._checkpoints is not None or self._round is None:
+        if self._checkpoints is not None:
             message = self._checkpoints
             self._checkpoints = None
             return message
-        model_id, messages = self._round
-        message, is_last = next(messages)
+        if self._round is None:
+            return None
+
+        message, is_last = next(self._round.messages)
         if is_last:  # not after the write, which the process's reply may overtake
-            self._sent = model_id
+            self._model_id = self._round.model_id
             self._round = None
         return message

@@ -11,15 +11,15 @@ import socket
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from comlad.errors import ConfigError
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
 from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter, normalize_address
-from comlad.runs import ByteCount, Direction, MessagePart, Totals, Traffic
+from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, Totals, Traffic
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
@@ -32,6 +32,17 @@ _POLL_S = 0.05
 _NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
 
+class _UnsentMessage(NamedTuple):
+    """The arguments of `ByteCount.add_message`, kept until the kernel has sent the message."""
+
+    end: int  # the earliest position in the outgoing TCP stream at which the message can end
+    direction: Direction
+    streams: Sequence[tuple[int, ...]]
+    size: int
+    payload: int
+    parts: Sequence[MessagePart]
+
+
 class _Meter:
     """The bytes of one connection that have not been counted yet."""
 
@@ -41,15 +52,32 @@ class _Meter:
         self.is_ready = False
         self.claimed = 0  # the bytes that the device claims to have lost
         self.previous: _Meter | None = None  # of the devices' connection before this one
-        self._received = self._sent = 0
-        # Messages, each with the least position in the outgoing TCP stream at which it can end.
-        self._unsent: deque[tuple[int, tuple[Any, ...]]] = deque()
+        self._received = 0
+        self._sent = 0
+        self._unsent: deque[_UnsentMessage] = deque()
 
-    def add_message(self, direction: Direction, streams: Any, size: int, *rest: Any) -> None:
+    def add_message(
+        self,
+        direction: Direction,
+        streams: Sequence[tuple[int, ...]],
+        size: int,
+        payload: int = 0,
+        parts: Sequence[MessagePart] = (),
+    ) -> None:
         """As `ByteCount.add_message`, for a message that is about to be passed to gRPC."""
         info = self.tcp.read()
-        start = max(info.sent_once + info.unsent, self._unsent[-1][0] if self._unsent else 0)
-        self._unsent.append((start + size, (direction, streams, size, *rest)))
+        start = info.sent_once + info.unsent
+        if self._unsent:
+            start = max(start, self._unsent[-1].end)
+        message = _UnsentMessage(
+            end=start + size,
+            direction=direction,
+            streams=streams,
+            size=size,
+            payload=payload,
+            parts=parts,
+        )
+        self._unsent.append(message)
 
     def claim(self, total: int) -> int:
         """Record a claimed total of lost bytes, and return its increase."""
@@ -60,13 +88,17 @@ class _Meter:
     def take(self, byte_count: ByteCount) -> tuple[int, int]:
         """Count the messages that have left, and return the new (up, down) TCP bytes."""
         info = self.tcp.read()
-        received = self._received
-        sent = self._sent
-        while self._unsent and self._unsent[0][0] <= info.sent_once:
-            byte_count.add_message(*self._unsent.popleft()[1])
+        while self._unsent and self._unsent[0].end <= info.sent_once:
+            message = self._unsent.popleft()
+            byte_count.add_message(
+                message.direction, message.streams, message.size, message.payload, message.parts
+            )
+
+        up = info.received - self._received
+        down = info.sent - self._sent
         self._received = info.received
         self._sent = info.sent
-        return info.received - received, info.sent - sent
+        return up, down
 
 
 class TrafficCounter:
@@ -82,41 +114,40 @@ class TrafficCounter:
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
         self._ended: set[str] = set()  # the peers whose connections have outlived their streams
-        self._credit = Counter[int]()  # the retransmitted bytes that each device may still claim
+        self._credit: Counter[int] = Counter()  # retransmitted bytes that a device may still claim
         self._latest: dict[int, _Meter] = {}  # by the first device of the stream
         self._sweep: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def opened(self, round: int, byte_count: ByteCount) -> None:
-        self.current = self._unrecorded[round] = byte_count
+        """Charge traffic to this round from now on."""
+        self.current = byte_count
+        self._unrecorded[round] = byte_count
 
     def closed(self) -> None:
+        """Charge traffic to the setup until the next round opens."""
         self.current = self._setup
 
     def recorded(self, round: int) -> None:
+        """Forget a round whose record now contains its bytes."""
         del self._unrecorded[round]
 
     @contextmanager
     def counting(self, stream: Stream) -> Iterator[None]:
         """Tune and count the connection of a stream that lasts as long as the block."""
-        if (peer := stream.peer) in self._ended:
-            self._count_ended(peer)  # the stream may use the same connection, or only its address
-        # The bytes of several streams on one connection cannot be told apart.
-        meter = self._meters[peer] if peer in self._ended else None
-        if peer not in self._meters and not self._is_closed and (tcp := self._sockets.find(peer)):
-            meter = self._meters[peer] = _Meter(tcp, stream)
-            if previous := self._latest.get(stream.devices[0]):
-                meter.previous = previous
-                previous.previous = None
-            self._latest[stream.devices[0]] = meter
+        peer = stream.peer
+        meter = self._find_meter(stream)
         if meter is not None:
             self._ended.discard(peer)
             meter.stream = stream
             meter.is_ready = False
             stream.tcp = meter.tcp
             stream.meter = meter
-        if warning := self.congestion.apply(stream.tcp, unquote(peer).partition(":")[2]):
+
+        address = unquote(peer).partition(":")[2]  # a peer looks like ipv4:HOST:PORT
+        if warning := self.congestion.apply(stream.tcp, address):
             self._observe({"event": "warning", "reason": warning})
+
         try:
             yield
         finally:
@@ -140,23 +171,29 @@ class TrafficCounter:
             elif stream in ready and not self._is_closed:
                 byte_count.add_tcp(stream.devices, None)
         if self.links is not None:
-            for devices, traffic in self.links.count(streams, set(ready).difference(streams)):
+            others = set(ready).difference(streams)
+            for devices, traffic in self.links.count(streams, others):
                 byte_count.add_link(devices, traffic)
 
     def charge(
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
         """Count a message of a different call than the stream's; call this before sending it."""
-        counter = stream.meter if stream.meter and direction is Direction.DOWN else self.current
-        part = MessagePart(stream.devices.index(device), payload, size)
+        counter: MessageCounter = self.current
+        if stream.meter and direction is Direction.DOWN:
+            counter = stream.meter
+        part = MessagePart(slot=stream.devices.index(device), payload_bytes=payload, bytes=size)
         counter.add_message(direction, [stream.devices], size, 0, [part])
 
     def retransmitted(self, peer: str, report: pb.ReportRetransmissionsRequest) -> None:
         """Add the bytes that a device claims to have lost, up to as many as have arrived."""
-        if (meter := self._meters.get(peer)) is None:
+        meter = self._meters.get(peer)
+        if meter is None:
             return
+
         lost = meter.claim(report.bytes)
-        if (previous := meter.previous) is not None:
+        previous = meter.previous
+        if previous is not None:
             received = previous.tcp.read().received
             # Otherwise the device means a different connection. The SYN counts as acknowledged.
             if report.previous_acknowledged <= received + 1:
@@ -165,14 +202,18 @@ class TrafficCounter:
 
     async def settle(self, ended_at: float, *, is_interrupted: bool) -> None:
         """Wait for remote devices to receive queued data and to report their retransmissions."""
-        if remote := [meter.tcp for meter in self._meters.values() if meter.tcp.is_remote]:
-            rtt_s = max(tcp.read().rtt_us for tcp in remote) / 1e6
-            reported = ended_at + 2 * (RETRANSMISSIONS_S + rtt_s)
+        remote = [meter.tcp for meter in self._meters.values() if meter.tcp.is_remote]
+        if not remote:
+            return
+
+        rtt_s = max(tcp.read().rtt_us for tcp in remote) / 1e6
+        reports_due_at = ended_at + 2 * (RETRANSMISSIONS_S + rtt_s)
+        while (now := time.monotonic()) < ended_at + _SETTLE_S:
             # Interrupted devices must first reconnect, so they get the whole time.
-            while (now := time.monotonic()) < ended_at + _SETTLE_S and (
-                is_interrupted or now < reported or any(tcp.read().unsent for tcp in remote)
-            ):
-                await asyncio.sleep(_POLL_S)
+            expects_reports = is_interrupted or now < reports_due_at
+            if not expects_reports and not any(tcp.read().unsent for tcp in remote):
+                return
+            await asyncio.sleep(_POLL_S)
 
     def close(self, ready: Collection[Stream], unfinished: Totals) -> None:
         """Count all remaining traffic, and add the rounds without a record to `unfinished`."""
@@ -180,27 +221,60 @@ class TrafficCounter:
         for meter in self._meters.values():
             self._take(meter)
             meter.tcp.close()
-        self.count([x.stream for x in self._meters.values() if x.stream.interface], (), self._setup)
-        for count in self._unrecorded.values():
-            unfinished.add_bytes(table := count.to_json())
+        with_interface = [meter.stream for meter in self._meters.values() if meter.stream.interface]
+        self.count(with_interface, ready=(), byte_count=self._setup)
+
+        for byte_count in self._unrecorded.values():
+            table = byte_count.to_json()
+            unfinished.add_bytes(table)
             self._observe({"event": "unfinished", "traffic": table})
+
         self._meters = {}
         self._ended = set()
         self._is_closed = True
+
+    def _find_meter(self, stream: Stream) -> _Meter | None:
+        """Reuse or create the meter of a new stream's connection; None if it cannot be counted."""
+        peer = stream.peer
+        if peer in self._ended:
+            self._count_ended(peer)  # the stream may use the same connection, or only its address
+        if peer in self._ended:  # the connection is still open
+            return self._meters[peer]
+
+        # The bytes of several streams on one connection cannot be told apart.
+        if peer in self._meters or self._is_closed:
+            return None
+        tcp = self._sockets.find(peer)
+        if not tcp:
+            return None
+
+        meter = _Meter(tcp, stream)
+        self._meters[peer] = meter
+        if previous := self._latest.get(stream.devices[0]):
+            meter.previous = previous
+            previous.previous = None
+        self._latest[stream.devices[0]] = meter
+        return meter
 
     def _meter_of(self, stream: Stream) -> _Meter | None:
         meter = self._meters.get(stream.peer)
         return meter if meter is not None and meter.stream is stream else None
 
     def _take(self, meter: _Meter, byte_count: ByteCount | None = None, lost: int = 0) -> None:
-        byte_count = byte_count or (self.current if meter.is_ready else self._setup)
+        """Move a meter's new bytes to a byte count, with `lost` bytes claimed as retransmitted."""
+        if byte_count is None:
+            byte_count = self.current if meter.is_ready else self._setup
         # A peer that is not ready could otherwise add an entry for each combination of ids.
         devices = meter.stream.devices if meter.is_ready else meter.stream.devices[:1]
-        byte_count.add_tcp(devices, counts := meter.take(byte_count))
-        self._credit[devices[0]] += counts[0]
-        if lost := min(lost, self._credit[devices[0]]):
-            self._credit[devices[0]] -= lost
-            byte_count.add_retransmitted(devices, lost)
+        up, down = meter.take(byte_count)
+        byte_count.add_tcp(devices, (up, down))
+
+        first_device = devices[0]
+        self._credit[first_device] += up
+        retransmitted = min(lost, self._credit[first_device])
+        if retransmitted:
+            self._credit[first_device] -= retransmitted
+            byte_count.add_retransmitted(devices, retransmitted)
 
     def _count_ended(self, peer: str) -> None:
         """Count a connection without a stream, and release it once it has closed."""
@@ -232,12 +306,17 @@ class LinkCounter:
 
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        if stream.tcp and (name := _find_interface(*stream.tcp.addresses)):
-            stream.interface = name
-            # Keep devices whose stream has ended: their packets may still be in flight.
-            devices = self._devices.setdefault(name, stream.devices)
-            if set(stream.devices) - set(devices):
-                self._devices[name] = tuple(sorted({*devices, *stream.devices}))
+        if not stream.tcp:
+            return
+        name = _find_interface(*stream.tcp.addresses)
+        if not name:
+            return
+
+        stream.interface = name
+        # Keep devices whose stream has ended: their packets may still be in flight.
+        devices = self._devices.setdefault(name, stream.devices)
+        if not set(stream.devices).issubset(devices):
+            self._devices[name] = tuple(sorted({*devices, *stream.devices}))
 
     def count(
         self, streams: Collection[Stream], others: Collection[Stream]
@@ -247,17 +326,22 @@ class LinkCounter:
         An interface that also carries one of the `others` is left for a later call, so that its
         count stays comparable with the TCP counts of `streams`.
         """
-        yield from ((stream.devices, None) for stream in streams if stream.interface is None)
+        for stream in streams:
+            if stream.interface is None:
+                yield stream.devices, None
+
         names = {stream.interface for stream in streams if stream.interface}
         names -= {stream.interface for stream in others}
-        now = _read_counters() if names else {}
+        counters = _read_counters() if names else {}
         for name in sorted(names):
             before = self._before.get(name, _NO_TRAFFIC)
-            after = now.get(name, _NO_TRAFFIC)
+            after = counters.get(name, _NO_TRAFFIC)
             self._before[name] = after
-            traffic = Traffic(*(b - a for a, b in zip(before, after, strict=True)))
-            # Counters decrease if the interface was removed: its last traffic is unknown.
-            yield self._devices[name], None if min(traffic) < 0 else traffic
+            increases = [new - old for old, new in zip(before, after, strict=True)]
+            if min(increases) < 0:  # the interface was removed, so its last traffic is unknown
+                yield self._devices[name], None
+            else:
+                yield self._devices[name], Traffic(*increases)
 
 
 def _read_counters() -> dict[str, Traffic]:
@@ -273,11 +357,14 @@ def _find_interface(address: str, peer: str) -> str | None:
     """The interface with this address; None if it is ambiguous or the peer is local."""
     import psutil
 
-    owners = [
-        (normalize_address(entry.address), name.partition(":")[0])  # eth0:label is eth0
-        for name, entries in psutil.net_if_addrs().items()
-        for entry in entries
-        if entry.family in (socket.AF_INET, socket.AF_INET6)
-    ]
-    names = {name for own, name in owners if own == address}
-    return names.pop() if len(names) == 1 and peer not in dict(owners) else None
+    interfaces: dict[str, set[str]] = {}  # by local address
+    for label, entries in psutil.net_if_addrs().items():
+        name = label.partition(":")[0]  # eth0:label is eth0
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                interfaces.setdefault(normalize_address(entry.address), set()).add(name)
+
+    names = interfaces.get(address, set())
+    if len(names) != 1 or peer in interfaces:
+        return None
+    return names.pop()

@@ -5,6 +5,7 @@ Tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown opt
 
 import logging
 import os
+import stat
 from pathlib import Path
 
 import grpc
@@ -43,6 +44,7 @@ def listen(
     limits = transport_options(prepared, max_connections, options.keepalive_s, options.max_outage_s)
     server = grpc.aio.server(options=limits)
     address = options.listen
+
     try:
         if credentials is None:
             port = server.add_insecure_port(address)
@@ -50,7 +52,9 @@ def listen(
             port = server.add_secure_port(address, credentials)
     except RuntimeError as error:
         raise cannot_listen("--listen", address) from error
-    return server, f"{address.rpartition(':')[0]}:{port}"
+
+    host = address.rpartition(":")[0]
+    return server, f"{host}:{port}"
 
 
 def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
@@ -77,10 +81,13 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
     """Load the credentials from a directory; they are reloaded when the files change."""
     keys = read_keys(directory, SERVER)
     configuration = _checked_configuration(keys)
+
     path = keys.directory / "key.pem"
-    if (mode := path.stat().st_mode & 0o777) & 0o004 and os.name == "posix":
+    mode = path.stat().st_mode & 0o777
+    if mode & stat.S_IROTH and os.name == "posix":
         text = "every user of this host can read %s (mode %o); run chmod 600 on it"
         logger.warning(text, path, mode)
+
     return grpc.dynamic_ssl_server_credentials(
         configuration,
         CertificateReloader(keys).fetch,  # type: ignore[arg-type]  # None means nothing new
@@ -97,9 +104,11 @@ class CertificateReloader:
 
     def fetch(self) -> grpc.ServerCertificateConfiguration | None:
         """Return the new configuration, or None to keep the current one."""
-        if (times := file_times(self._directory, *_KEY_FILES)) == self._seen:
+        times = file_times(self._directory, *_KEY_FILES)
+        if times == self._seen:
             return None
         self._seen = times
+
         try:
             configuration = _checked_configuration(read_keys(self._directory))
         except ConfigError as error:  # the files may be only partly replaced
@@ -118,6 +127,7 @@ def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
 def transport_options(
     prepared: Prepared, max_connections: int, keepalive_s: float, max_outage_s: float
 ) -> list[tuple[str, int]]:
+    """The channel options of the gRPC server, which bound the resources of each peer."""
     problem = prepared.experiment.problem
     columns = len(open_columns(problem))
     has_reports = is_on_devices(problem)
@@ -160,6 +170,7 @@ def connection_limit(prepared: Prepared) -> int:
         import resource
     except ImportError:  # Windows has no such limit
         return wanted
+
     files = _FILES_PER_CONNECTION * wanted + _OTHER_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < files:
@@ -167,6 +178,7 @@ def connection_limit(prepared: Prepared) -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     if soft == resource.RLIM_INFINITY or soft >= files:
         return wanted
+
     limit = (soft - _OTHER_FILES) // _FILES_PER_CONNECTION
     problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {files}"
     if limit < 1:

@@ -35,6 +35,7 @@ AUDITS = "audits"
 
 _Arrays = dict[str, NDArray[Any]]
 _CHAIN_KEY = b', "chain": "'
+_CHAIN_END = b'"}\n'
 
 
 class DeviceKey(NamedTuple):
@@ -49,28 +50,47 @@ def write_audit(
 ) -> tuple[Finding, ...]:
     """Flush the files of a completed audit to disk, and return its findings."""
     audit = auditor.audit
-    round = auditor.audit.plan.round
     assert audit.record is not None
     if auditor.settings.keep_replies:
-        arrays: dict[str, Any] = {}
-        for device, sent in audit.sent.items():
-            arrays |= sent.to_arrays(str(device))
-        (folder := directory / AUDITS / "replies").mkdir(parents=True, exist_ok=True)
-        np.savez(folder / f"{round}.npz", **arrays)
+        _write_replies(directory, audit.plan.round, audit.sent)
     for finding in audit.record.findings:
-        if (file := _folder(directory, finding) / "finding.json").exists():
-            continue  # this round is being repeated after a restart
-        file.parent.mkdir(parents=True, exist_ok=True)
-        contents: dict[str, Any] = finding._asdict()
-        if keys and (key := keys.get(finding.device)):
-            contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
-        if finding.kind == "wrong" and finding.round == round and finding.device in audit.verdicts:
-            contents |= _write_case(file.parent, auditor.method, *audit.verdicts[finding.device])
-        with replacing(file) as draft:
-            draft.write(json.dumps(contents, indent=2).encode() + b"\n")
-        for parent in file.parents[1:3]:
-            sync_directory(parent)
+        key = keys.get(finding.device) if keys else None
+        _write_finding(directory, auditor, finding, key)
     return audit.record.findings
+
+
+def _write_replies(directory: Path, round: int, replies: Mapping[int, SentReply]) -> None:
+    arrays: dict[str, Any] = {}
+    for device, reply in replies.items():
+        arrays |= reply.to_arrays(str(device))
+
+    folder = directory / AUDITS / "replies"
+    folder.mkdir(parents=True, exist_ok=True)
+    np.savez(folder / f"{round}.npz", **arrays)
+
+
+def _write_finding(
+    directory: Path, auditor: Auditor, finding: Finding, key: DeviceKey | None
+) -> None:
+    folder = _folder(directory, finding)
+    file = folder / "finding.json"
+    if file.exists():  # this round is being repeated after a restart
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+
+    contents: dict[str, Any] = finding._asdict()
+    if key:
+        contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
+    audit = auditor.audit
+    is_wrong_now = finding.kind == "wrong" and finding.round == audit.plan.round
+    if is_wrong_now and finding.device in audit.verdicts:
+        case, verdict = audit.verdicts[finding.device]
+        contents |= _write_case(folder, auditor.method, case, verdict)
+
+    with replacing(file) as draft:
+        draft.write(json.dumps(contents, indent=2).encode() + b"\n")
+    sync_directory(directory / AUDITS)
+    sync_directory(directory)
 
 
 def read_findings(directory: Path) -> list[Finding]:
@@ -79,30 +99,40 @@ def read_findings(directory: Path) -> list[Finding]:
     for file in sorted((directory / AUDITS).glob("*/finding.json")):
         with reading(file):
             contents = json.loads(file.read_bytes())
-            findings.append(Finding(*(contents[key] for key in Finding._fields)))
+            fields = {name: contents[name] for name in Finding._fields}
+            findings.append(Finding(**fields))
     return sorted(findings, key=lambda finding: (finding.round, finding.kind == "key"))
 
 
 def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
     """Read the certificate of a finding's device; None if the run had no TLS."""
-    with reading(file := _folder(directory, finding) / "finding.json"):
+    file = _folder(directory, finding) / "finding.json"
+    with reading(file):
         key = json.loads(file.read_bytes()).get("key")
-        return DeviceKey(int(key["serial"], 16), frozenset(key["devices"])) if key else None
+        if not key:
+            return None
+        return DeviceKey(int(key["serial"], 16), frozenset(key["devices"]))
 
 
 def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
     """Read a finding's wrong reply, and the scale against which it was compared."""
-    with reading(folder := _folder(directory, finding)):
+    folder = _folder(directory, finding)
+    with reading(folder):
         contents = json.loads((folder / "finding.json").read_bytes())
-        if sha256(data := (folder / "case.npz").read_bytes()).hexdigest() != contents["sha256"]:
+        data = (folder / "case.npz").read_bytes()
+        if sha256(data).hexdigest() != contents["sha256"]:
             message = f"{folder / 'case.npz'} does not match the SHA-256 in finding.json"
             raise ConfigError(message, code="mismatch")
+
         values = {"model_round": finding.round, **contents}
-        return Case.join(finding.device, values, _unpack(data)), contents["scale"]
+        case = Case.join(finding.device, values, _unpack(data))
+        return case, contents["scale"]
 
 
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
-    with reading(file := directory / AUDITS / "replies" / f"{round}.npz"):
+    """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
+    file = directory / AUDITS / "replies" / f"{round}.npz"
+    with reading(file):
         arrays = _unpack(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}
         return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
@@ -118,32 +148,37 @@ def remove_audits(directory: Path) -> None:
 
 def added_rounds(experiment: Experiment, totals: Totals) -> int:
     """The maximum number of rounds by which failed audits and rollbacks have extended a run."""
-    each = experiment.audit.added_rounds if experiment.audit else 0
-    return each * len(totals.findings) + totals.discarded
+    per_finding = experiment.audit.added_rounds if experiment.audit else 0
+    return per_finding * len(totals.findings) + totals.discarded
 
 
 def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:
     """Return a line for rounds.jsonl and the new chain value; only audited rounds are chained."""
     line = json.dumps(record.to_json()).encode() + b"\n"
-    return (line, previous) if record.participation.audit is None else chained(line, previous)
+    if record.participation.audit is None:
+        return line, previous
+    return chained(line, previous)
 
 
 def chained(line: bytes, previous: bytes) -> tuple[bytes, bytes]:
     """Append `chain` to a JSON line; return the new line and the hexadecimal chain value."""
     link = sha256(previous + line).hexdigest().encode()
-    return line[:-2] + _CHAIN_KEY + link + b'"}\n', link
+    open_object = line[: -len(b"}\n")]
+    return open_object + _CHAIN_KEY + link + _CHAIN_END, link
 
 
 def unchained(line: bytes) -> tuple[bytes, bytes]:
     """Invert `chained`: return the original line and its chain value."""
     text, _, link = line.rpartition(_CHAIN_KEY)
-    return text + b"}\n", link[:-3]
+    return text + b"}\n", link[: -len(_CHAIN_END)]
 
 
 def last_link(directory: Path) -> bytes:
     """The chain value of the last line of rounds.jsonl; empty if the file is empty."""
     with (directory / "rounds.jsonl").open("rb") as lines:
-        return unchained(b"".join(deque(lines, maxlen=1)))[1]
+        last_line = b"".join(deque(lines, maxlen=1))
+    _, link = unchained(last_line)
+    return link
 
 
 def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:

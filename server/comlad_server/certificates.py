@@ -26,12 +26,21 @@ SERIAL_RANDOM_BITS = 80
 
 
 class RevocationList(NamedTuple):
+    """The contents of crl.pem: the date on which each listed certificate was revoked."""
+
     number: int = 0  # increases with every new list
     dates: Mapping[int, datetime] = {}  # by serial number
 
 
 def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
-    """Check that the key, certificate and CA match each other and the identity."""
+    """Check that the key, certificate and CA match each other and the identity.
+
+    Returns:
+        The certificate.
+
+    Raises:
+        ConfigError: A file is invalid or does not match. Dates are left to `check_dates`.
+    """
     directory = keys.directory
     ca, certificate = _certificates(keys).values()
     try:
@@ -40,18 +49,22 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
         raise _bad_file(directory / "key.pem", f"is not a private key ({error})") from error
     if key.public_key() != certificate.public_key():
         raise _bad_file(directory / "key.pem", "does not match cert.pem", "mismatch")
+
     try:
         certificate.verify_directly_issued_by(ca)
     except (InvalidSignature, ValueError, TypeError) as error:
         raise _bad_file(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
+
     expected = [identity.uri, SERVER_NAME] if identity == SERVER else [identity.uri]
-    if (names := _names(certificate)) != expected:
+    names = _names(certificate)
+    if names != expected:
         problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(expected)}"
         raise _bad_file(directory / "cert.pem", problem, "mismatch")
     return certificate
 
 
 def check_dates(keys: Keys) -> None:
+    """Raise ConfigError if the certificate or that of the CA is not valid now."""
     now = datetime.now(UTC)
     for path, certificate in _certificates(keys).items():
         first = certificate.not_valid_before_utc
@@ -68,7 +81,8 @@ async def wait_for_clock(directory: Path) -> None:
         keys = read_keys(directory, SERVER)
         now = datetime.now(UTC)
         path = keys.directory / "cert.pem"
-        if (first := _load(path, keys.certificate).not_valid_before_utc) <= now:
+        first = _load(path, keys.certificate).not_valid_before_utc
+        if first <= now:
             return
         if seconds % 60 == 0:
             text = "%s is valid from %s, but the local clock shows %s UTC; waiting"
@@ -89,10 +103,10 @@ def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
     """Read a PEM revocation list, and verify its signature with the CA certificate."""
     key = _load(path.with_name("ca.pem"), ca).public_key()
     try:
-        found = x509.load_pem_x509_crl(path.read_bytes())
-        number = found.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
-        dates = {each.serial_number: each.revocation_date_utc for each in found}
-        is_signed = found.is_signature_valid(cast(CertificateIssuerPublicKeyTypes, key))
+        crl = x509.load_pem_x509_crl(path.read_bytes())
+        number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
+        dates = {entry.serial_number: entry.revocation_date_utc for entry in crl}
+        is_signed = crl.is_signature_valid(cast(CertificateIssuerPublicKeyTypes, key))
     except Exception as error:  # cryptography raises many types for invalid files
         raise _bad_file(path, f"is not a certificate revocation list ({error})") from error
     if not is_signed:
@@ -102,17 +116,20 @@ def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
 
 def expiry_dates(keys: Keys) -> dict[str, float]:
     """The expiry times of the server and CA certificates, in Unix time."""
-    ca, own = (each.not_valid_after_utc.timestamp() for each in _certificates(keys).values())
-    return {"server": own, "authority": ca}
+    ca, certificate = _certificates(keys).values()
+    return {
+        "server": certificate.not_valid_after_utc.timestamp(),
+        "authority": ca.not_valid_after_utc.timestamp(),
+    }
 
 
 def file_times(directory: Path, *names: str) -> FileTimes:
-    """The modification times of these files; None for a missing file."""
+    """The modification times of these files in nanoseconds; None for a missing file."""
     times: dict[str, int] = {}
     for name in names:
         with suppress(OSError):
             times[name] = (directory / name).stat().st_mtime_ns
-    return tuple(map(times.get, names))
+    return tuple(times.get(name) for name in names)
 
 
 def _certificates(keys: Keys) -> dict[Path, x509.Certificate]:
@@ -138,4 +155,5 @@ def _names(certificate: x509.Certificate) -> list[str]:
     except x509.ExtensionNotFound:
         return []
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    return [*uris, *names.get_values_for_type(x509.DNSName)]
+    dns_names = names.get_values_for_type(x509.DNSName)
+    return uris + dns_names

@@ -29,11 +29,27 @@ _FORMAT = 6
 _HEADER = "header"
 _MODEL = "model"
 _DIGEST_BYTES = 32
-_LARGE_BYTES = 2**24
+_LARGE_BYTES = 2**24  # a model of at least this size gets its own file
+_READ_BYTES = 2**20
+_CORRUPTION_ERRORS = (
+    OSError,
+    ValueError,
+    KeyError,
+    TypeError,
+    AttributeError,
+    EOFError,
+    MemoryError,
+    zipfile.BadZipFile,
+    zlib.error,
+    RuntimeError,
+)
+
+ROUND_PATTERN = "round-" + "[0-9]" * 10  # a glob for the stem of a checkpoint's files
 DEVICE_STATES = Path("checkpoints", "devices")  # the --state of devices that `comlad run` starts
 
 
 def checkpoint_path(directory: Path, rounds: int) -> Path:
+    """The checkpoint of the run in `directory` after this many rounds."""
     return directory / "checkpoints" / f"round-{rounds:010}.npz"
 
 
@@ -59,29 +75,31 @@ def write_checkpoint(
 
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.generic]]]:
+    """Read and verify a checkpoint, and return its header and arrays.
+
+    Raises:
+        ConfigError: A file is missing or corrupt, or has a different format. The message is a
+            predicate, such as "does not exist", to which the caller adds the path.
+    """
     try:
         with path.open("rb") as file:
             if _digest(file, _DIGEST_BYTES) != file.read():
                 raise ValueError("its SHA-256 checksum is wrong")
             file.seek(0)
             arrays = dict(np.load(file, allow_pickle=False))
+
         header = json.loads(arrays.pop(_HEADER).tobytes())
         version = header["format"]
-        _ = header["experiment"]
+        _ = header["experiment"]  # a header without it counts as corrupt
         if _MODEL in header:
-            with (model := path.with_suffix(".npy")).open("rb") as file:
-                if _digest(file).hex() != header[_MODEL]:
-                    raise ValueError(f"{model.name} does not match its digest")
-            arrays[_MODEL] = np.load(model, allow_pickle=False)
+            arrays[_MODEL] = _read_model(path.with_suffix(".npy"), digest=header[_MODEL])
     except FileNotFoundError as error:
         problem = f"needs {error.filename}, which is missing" if path.exists() else "does not exist"
         raise ConfigError(problem, code="unreadable") from error
-    except (
-        *(OSError, ValueError, KeyError, TypeError, AttributeError, EOFError, MemoryError),
-        *(zipfile.BadZipFile, zlib.error, RuntimeError),
-    ) as error:
+    except _CORRUPTION_ERRORS as error:
         problem = f"is corrupt or is not a checkpoint ({error})"
         raise ConfigError(problem, code="unreadable") from error
+
     if version != _FORMAT:
         message = f"has format {version!r}, but this version of comlad reads format {_FORMAT}"
         raise ConfigError(message, code="unreadable")
@@ -94,6 +112,7 @@ def remove_checkpoint(path: Path) -> None:
 
 
 def remove_device_states(directory: Path) -> None:
+    """Remove the optimizer states that local devices saved in a run's directory."""
     for state in (directory / DEVICE_STATES).glob("[0-9a-f]" * 16):
         shutil.rmtree(state, ignore_errors=True)
     with suppress(OSError):  # it is missing, or contains unrelated files
@@ -120,18 +139,28 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
     with suppress(OSError, ValueError, EOFError):  # no such file, or no hard links
         saved = checkpoint.with_suffix(".npy")
         if checkpoint.exists() and np.array_equal(np.load(saved, mmap_mode="r"), model):
-            for other in list_checkpoints(checkpoint.parent) if is_final else ():
-                if other != checkpoint:
-                    remove_checkpoint(other)
+            if is_final:
+                for other in list_checkpoints(checkpoint.parent):
+                    if other != checkpoint:
+                        remove_checkpoint(other)
             os.link(saved, path)
             return
+
     with replacing(path) as file:  # a partial model must not look like a result
         np.save(file, model)
 
 
 def list_checkpoints(directory: Path) -> list[Path]:
     """List the checkpoints in a directory, newest first."""
-    return sorted(directory.glob(f"round-{'[0-9]' * 10}.npz"), reverse=True)
+    return sorted(directory.glob(f"{ROUND_PATTERN}.npz"), reverse=True)
+
+
+def _read_model(path: Path, digest: str) -> NDArray[np.generic]:
+    with path.open("rb") as file:
+        if _digest(file).hex() != digest:
+            raise ValueError(f"{path.name} does not match its digest")
+    model: NDArray[np.generic] = np.load(path, allow_pickle=False)
+    return model
 
 
 def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
@@ -145,7 +174,10 @@ def _digest(file: BinaryIO, omitted: int = 0) -> bytes:
     left = file.seek(0, os.SEEK_END) - omitted
     digest = sha256()
     file.seek(0)
-    while left > 0 and (data := file.read(min(left, 2**20))):
+    while left > 0:
+        data = file.read(min(left, _READ_BYTES))
+        if not data:
+            break
         digest.update(data)
         left -= len(data)
     return digest.digest()

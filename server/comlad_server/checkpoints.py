@@ -4,7 +4,6 @@ import json
 import re
 import time
 import zlib
-from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -37,11 +36,13 @@ from comlad_server.checkpoint_files import (
     write_checkpoint,
 )
 
-_KEPT = 2
+_KEPT_CHECKPOINTS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
+    """The state from which a run resumes after `snapshot.round` rounds."""
+
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
     totals: Mapping[str, Any] = field(default_factory=dict)  # `ServerTotals`, or only `seconds`
@@ -65,10 +66,12 @@ class ServerTotals:
 
     @property
     def seconds(self) -> float:
-        since = 0.0 if self._started is None else time.perf_counter() - self._started
-        return self._seconds_before + since
+        """The duration of the run so far, including the time before restarts."""
+        since_start = 0.0 if self._started is None else time.perf_counter() - self._started
+        return self._seconds_before + since_start
 
     def to_table(self) -> dict[str, Any]:
+        """The totals as they are stored in a checkpoint."""
         return {
             "seconds": self.seconds,
             "traffic": self._traffic(),
@@ -77,13 +80,20 @@ class ServerTotals:
         }
 
     def restore(self, resumed: Checkpoint | None, again: int, summary: Mapping[str, Any]) -> None:
-        """Continue after a restart that repeats `again` rounds; a summary has newer traffic."""
+        """Continue counting after a restart.
+
+        Args:
+            resumed: The checkpoint that the run resumes from, if any.
+            again: The number of recorded rounds that are repeated.
+            summary: The earlier summary.json, or empty. Its traffic is newer than the checkpoint's.
+        """
         table = {} if resumed is None else resumed.totals
         self._seconds_before = table.get("seconds", 0.0)
         self.strangers = table.get("strangers", 0)
         if resumed is not None:
             restart = {"round": resumed.snapshot.round, "again": again}
             self._resumed = [*table.get("resumed", ()), restart]
+
         traffic = summary or table.get("traffic", {})
         self._earlier_setup = traffic.get("setup", {})
         if "unfinished" in traffic:
@@ -91,18 +101,33 @@ class ServerTotals:
 
     def summary(self) -> dict[str, Any]:
         """The keys `resumed`, `setup` and `unfinished` of summary.json."""
-        return ({"resumed": self._resumed} if self._resumed else {}) | self._traffic()
+        summary: dict[str, Any] = {}
+        if self._resumed:
+            summary["resumed"] = self._resumed
+        return summary | self._traffic()
 
     def _traffic(self) -> dict[str, Any]:
-        setup: dict[str, dict[str, int | None]] = {}
-        for way, layers in self.setup.totals().items():
-            counts = Counter({k: n for k, n in layers.items() if k in ("tcp", "link")})
-            if way == "up" and (lost := self.setup.framing()[way]["retransmitted"]):
-                counts["retransmitted"] = lost
-            counts.update({k: n for k, n in self._earlier_setup.get(way, {}).items() if n})
-            setup[way] = {"tcp": None, **counts}
-        unfinished = self.unfinished.bytes_to_json()
-        return {"setup": setup} | ({"unfinished": unfinished} if unfinished else {})
+        setup = {}
+        for direction, layers in self.setup.totals().items():
+            setup[direction] = self._setup_bytes(direction, layers)
+
+        traffic: dict[str, Any] = {"setup": setup}
+        if unfinished := self.unfinished.bytes_to_json():
+            traffic["unfinished"] = unfinished
+        return traffic
+
+    def _setup_bytes(self, direction: str, layers: Mapping[str, Any]) -> dict[str, int | None]:
+        """The setup bytes in one direction by layer, including those before restarts."""
+        counts = {layer: size for layer, size in layers.items() if layer in ("tcp", "link")}
+        if direction == "up":
+            retransmitted = self.setup.framing()[direction]["retransmitted"]
+            if retransmitted:
+                counts["retransmitted"] = retransmitted
+
+        for layer, size in self._earlier_setup.get(direction, {}).items():
+            if size:
+                counts[layer] = counts.get(layer, 0) + size
+        return {"tcp": None, **counts}
 
 
 class Checkpoints:
@@ -127,12 +152,20 @@ class Checkpoints:
         self._run["experiment"] = fixed_settings(prepared.experiment)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
-        if not (every := self._every):
+        """Return True if a checkpoint should be written after this many rounds.
+
+        With `at_the_end`, any round that this process has not saved yet makes one due.
+        """
+        if not self._every:
             return False
-        return rounds > self._saved if at_the_end else rounds // every > self._tried // every
+        if at_the_end:
+            return rounds > self._saved
+        return rounds // self._every > self._tried // self._every
 
     def rounds(self) -> set[int]:
-        return {int(path.stem[-10:]) for path in list_checkpoints(self._directory)}
+        """The rounds of the checkpoints on the disk."""
+        paths = list_checkpoints(self._directory)
+        return {int(path.stem.removeprefix("round-")) for path in paths}
 
     def save(self, checkpoint: Checkpoint) -> Path:
         """Write a checkpoint and return its path; of the earlier ones, only the newest is kept."""
@@ -145,6 +178,7 @@ class Checkpoints:
             "summary": snapshot.summary,
             "totals": checkpoint.totals,
         }
+
         if not self._directory.exists():
             self._directory.mkdir()
             sync_directory(self._directory.parent)
@@ -152,7 +186,8 @@ class Checkpoints:
         with POSTPONE_EXIT:
             write_checkpoint(path, header, snapshot.arrays)
         self._saved = snapshot.round
-        for old in list_checkpoints(self._directory)[_KEPT:]:
+
+        for old in list_checkpoints(self._directory)[_KEPT_CHECKPOINTS:]:
             remove_checkpoint(old)
         return path
 
@@ -166,9 +201,11 @@ def find_checkpoint(
         ConfigError: The checkpoint is corrupt, or belongs to a different experiment or data set.
     """
     if path is None:
-        if not (present := list_checkpoints(directory / "checkpoints")):
+        paths = list_checkpoints(directory / "checkpoints")
+        if not paths:
             return None
-        path = present[0]
+        path = paths[0]
+
     try:
         checkpoint, data_crc32 = _read(path, prepared.experiment)
     except ConfigError as error:
@@ -185,11 +222,14 @@ def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | Non
 
     The model was trained with these scales, so they stay even if the devices' data has changed.
     """
-    if open_columns(prepared.experiment.problem):
-        for file in [path] if path else list_checkpoints(directory / "checkpoints"):
-            with suppress(ConfigError):
-                header, _ = read_checkpoint(file)
-                return with_earlier_scales(prepared, header["experiment"]["problem"])
+    if not open_columns(prepared.experiment.problem):
+        return prepared
+
+    candidates = [path] if path else list_checkpoints(directory / "checkpoints")
+    for file in candidates:
+        with suppress(ConfigError):
+            header, _ = read_checkpoint(file)
+            return with_earlier_scales(prepared, header["experiment"]["problem"])
     return prepared
 
 
@@ -206,8 +246,8 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
 def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
     """Remove drafts and the checkpoints of later rounds, which a resumed run writes again."""
     for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
-        match = re.fullmatch(r"round-(\d{10})\.(npy|npz|draft)", path.name)
-        if match and (match[2] == "draft" or int(match[1]) > rounds):
+        match = re.fullmatch(r"round-(?P<round>\d{10})\.(npy|npz|draft)", path.name)
+        if match and (path.suffix == ".draft" or int(match["round"]) > rounds):
             path.unlink()
 
 
@@ -225,50 +265,65 @@ def _crc32(data: Data) -> int:
 def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
-    _check_settings(header["experiment"], json.loads(json.dumps(fixed_settings(experiment))))
+    # The round trip through JSON gives the settings the same types as in the header.
+    settings = json.loads(json.dumps(fixed_settings(experiment)))
+    _check_settings(header["experiment"], settings)
     for file, digest in _file_digests(experiment).items():
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
+
     snapshot = Snapshot(header["round"], arrays, header["summary"])
-    most = experiment.rounds + added_rounds(experiment, snapshot.totals())
-    if snapshot.round > most:
+    max_rounds = experiment.rounds + added_rounds(experiment, snapshot.totals())
+    if snapshot.round > max_rounds:
         problem = (
             f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "
-            f"set rounds to at least {experiment.rounds + snapshot.round - most}"
+            f"set rounds to at least {experiment.rounds + snapshot.round - max_rounds}"
         )
         raise ConfigError(problem, key="rounds", code="mismatch")
-    checkpoint = Checkpoint(snapshot, header["rounds_bytes"], header["totals"], path)
+
+    checkpoint = Checkpoint(
+        snapshot, rounds_bytes=header["rounds_bytes"], totals=header["totals"], path=path
+    )
     return checkpoint, header["data_crc32"]
 
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
-    for name in sorted({**present, **earlier}, key=lambda name: name == "rounds"):
+    """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
+    # `rounds` is checked last, because only [privacy] makes it a fixed setting.
+    names = sorted({**present, **earlier}, key=lambda name: name == "rounds")
+    for name in names:
         old = earlier.get(name)
         new = present.get(name)
-        key = name
         if old == new:
             continue
+
+        label = name
+        key = name
         if isinstance(old, dict) and isinstance(new, dict):
-            changed = next(k for k in {"kind": None} | new | old if old.get(k) != new.get(k))
+            entries = ["kind", *new, *old]  # a different kind explains all other differences
+            changed = next(entry for entry in entries if old.get(entry) != new.get(entry))
             old = old.get(changed)
             new = new.get(changed)
-            key = f"[{name}] {changed}"
-        hint = (
-            "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
-            "final_wait_s, min_bytes_per_s, max_staleness, grace, too_few, "
-            'repeats, samples, cap and (unless too_few = "skip") quorum; '
-            "restore the old value, or choose a different --out"
+            label = f"[{name}] {changed}"
+            key = f"{name}.{changed}"
+
+        old_text = "unset" if old is None else repr(old)
+        new_text = "unset" if new is None else repr(new)
+        problem = f"was written with {label} = {old_text}, but it is now {new_text}"
+        raise ConfigError(f"{problem}; {_changed_setting_hint(key, old)}", key=key, code="mismatch")
+
+
+def _changed_setting_hint(key: str, old: Any) -> str:
+    if key == "rounds":
+        return (
+            "the privacy guarantee depends on the number of rounds, so start a new run with "
+            "start_from instead"
         )
-        if key == "rounds":  # checked last, because only [privacy] makes it a fixed setting
-            hint = (
-                "the privacy guarantee depends on the number of rounds, so start a new run with "
-                "start_from instead"
-            )
-        if key == "[step] cosine" and old:
-            hint = f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
-        was, now = ("unset" if value is None else repr(value) for value in (old, new))
-        raise ConfigError(
-            f"was written with {key} = {was}, but it is now {now}; {hint}",
-            key=key.lstrip("[").replace("] ", "."),
-            code="mismatch",
-        )
+    if key == "step.cosine" and old:
+        return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
+    return (
+        "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
+        "final_wait_s, min_bytes_per_s, max_staleness, grace, too_few, "
+        'repeats, samples, cap and (unless too_few = "skip") quorum; '
+        "restore the old value, or choose a different --out"
+    )

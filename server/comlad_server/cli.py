@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import sys
-from dataclasses import fields
+from argparse import Namespace
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
@@ -32,7 +32,7 @@ except ImportError:  # uvloop does not support Windows
 logger = logging.getLogger(__name__)
 
 # With at least this many coordinates, message buffers use a significant amount of memory.
-_LARGE = 2**19
+_LARGE_WIDTH = 2**19
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -41,37 +41,28 @@ def main(arguments: list[str] | None = None) -> None:
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
+
+    # These modules import gRPC, which must be configured first.
     from comlad_server._events import event_printer
     from comlad_server._privacy import with_privacy_mode
     from comlad_server._server import run_program
     from comlad_server.certificates import wait_for_clock
-    from comlad_server.output_directory import default_directory
 
     # The number of BLAS threads affects floating-point rounding.
     threadpool_limits(1)
     try:
         experiment = read_experiment_file(options.experiment, options.set)
         experiment = with_privacy_mode(experiment, simulates=options.simulate_privacy)
-        options.resume |= options.resume_from is not None
-        options.out = options.out or default_directory(
-            experiment.name, resume=options.resume, overwrite=options.overwrite
-        )
-        options.stay_s = None if options.hold else options.stay
-        options.table_s = options.table
-        options.keepalive_s = options.keepalive
-        server_options = ServerOptions(*(getattr(options, f.name) for f in fields(ServerOptions)))
+        server_options = _server_options(options, experiment.name)
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))
+
         prepared = prepare(experiment)
         prepared.check_weights()  # warnings are logged once the devices have joined
-        for warning in run_warnings(prepared):
-            logger.warning("%s", warning)
-        if experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
-            logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
-        for line in prepared.describe():
-            logger.log(logging.WARNING if line.endswith(SIMULATED) else logging.INFO, "%s", line)
+        _log_experiment(prepared)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
-        _set_memory(prepared, options.spool)
+        _configure_memory(prepared, options.spool)
+
         printer = event_printer(options.json, json_log=options.log_format == "json")
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(run_program(prepared, server_options, printer))
@@ -86,10 +77,50 @@ def main(arguments: list[str] | None = None) -> None:
         sys.exit(1)
 
 
-def _set_memory(prepared: Prepared, spool: Path | None) -> None:
+def _server_options(options: Namespace, experiment_name: str) -> ServerOptions:
+    from comlad_server.output_directory import default_directory
+
+    resume = options.resume or options.resume_from is not None
+    out = options.out
+    if out is None:
+        out = default_directory(experiment_name, resume=resume, overwrite=options.overwrite)
+
+    return ServerOptions(
+        listen=options.listen,
+        out=out,
+        count_link=options.count_link,
+        checkpoint_every=options.checkpoint_every,
+        resume=resume,
+        resume_from=options.resume_from,
+        keys=options.keys,
+        insecure=options.insecure,
+        metrics=options.metrics,
+        dashboard=options.dashboard,
+        dashboard_public=options.dashboard_public,
+        table_s=options.table,
+        keepalive_s=options.keepalive,
+        max_outage_s=options.max_outage_s,
+        stay_s=None if options.hold else options.stay,
+        overwrite=options.overwrite,
+        congestion=options.congestion,
+    )
+
+
+def _log_experiment(prepared: Prepared) -> None:
+    for warning in run_warnings(prepared):
+        logger.warning("%s", warning)
+    if prepared.experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
+        logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
+
+    for line in prepared.describe():
+        level = logging.WARNING if line.endswith(SIMULATED) else logging.INFO
+        logger.log(level, "%s", line)
+
+
+def _configure_memory(prepared: Prepared, spool: Path | None) -> None:
     with writing(spool, "--spool"):
         spool_to(spool)
     keep_freed_memory()
     collect_less_often(prepared.experiment.devices.count)
-    if prepared.method.width >= _LARGE:
+    if prepared.method.width >= _LARGE_WIDTH:
         share_freed_memory()

@@ -18,7 +18,7 @@ from comlad.experiment import (
 from comlad.model_files import EXPORTED
 from comlad.problems import Pretrained
 from comlad.runs import read_summary
-from comlad_server.checkpoint_files import list_checkpoints
+from comlad_server.checkpoint_files import ROUND_PATTERN, list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
 
 # The directory of the best model.
@@ -42,9 +42,13 @@ def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
     A new run gets the first of out/NAME, out/NAME-2, ... that contains no results. --resume
     continues the last of these runs, and --overwrite replaces out/NAME.
     """
-    previous = directory = Path("out", name)
+    directory = Path("out", name)
+    if overwrite and not resume:
+        return directory
+
+    previous = directory
     numbers = count(2)
-    while _contents(directory) and (resume or not overwrite):
+    while _existing_results(directory):
         previous = directory
         directory = Path("out", f"{name}-{next(numbers)}")
     return previous if resume else directory
@@ -56,12 +60,17 @@ def finished_summary(directory: Path, prepared: Prepared) -> dict[str, Any] | No
     Raises:
         ConfigError: The run's checkpoint shows that the data or a plug-in has changed.
     """
-    if not (summary := summary_in(directory)) or "stopped" in summary:
+    summary = summary_in(directory)
+    if not summary or "stopped" in summary:
         return None
+
     earlier = read_toml(directory / "experiment.toml")
     prepared = with_earlier_scales(prepared, earlier["problem"])
-    if earlier != json.loads(json.dumps(write_experiment(prepared.experiment))):
+    # The round trip through JSON turns tuples into lists, as in the file.
+    current = json.loads(json.dumps(write_experiment(prepared.experiment)))
+    if earlier != current:
         return None
+
     try:
         find_checkpoint(directory, prepared)
     except ConfigError as error:
@@ -77,20 +86,20 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
     run. Without a checkpoint it may start again only if no model was saved, as after a crash.
     """
     if resumed is not None:
-        finished = _finished_rounds(directory)
-        own = (directory / "checkpoints").resolve()
-        is_own = resumed.path is None or resumed.path.parent.resolve() == own
-        if finished is None or (is_own and resumed.snapshot.round >= finished):
+        if not _replaces_finished_run(directory, resumed):
             return
         problem = f"contains a finished run, which resuming from {resumed.path} would replace;"
-    elif not (contents := _contents(directory)) or (resume and contents == ["rounds.jsonl"]):
-        return
-    elif resume:
-        problem = "contains results, but no checkpoint from which this experiment can resume;"
-    elif list_checkpoints(directory / "checkpoints") and _finished_rounds(directory) is None:
-        problem = "contains an unfinished run; pass --resume to continue it,"
     else:
-        problem = f"already contains results ({', '.join(contents)});"
+        results = _existing_results(directory)
+        if not results or (resume and results == ["rounds.jsonl"]):
+            return
+        if resume:
+            problem = "contains results, but no checkpoint from which this experiment can resume;"
+        elif list_checkpoints(directory / "checkpoints") and _finished_rounds(directory) is None:
+            problem = "contains an unfinished run; pass --resume to continue it,"
+        else:
+            problem = f"already contains results ({', '.join(results)});"
+
     raise ConfigError(
         f"{directory} {problem} choose a different --out or pass --overwrite "
         "(in Python: overwrite=True) to start again",
@@ -102,24 +111,40 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
 def check_initial_model(directory: Path, experiment: Experiment) -> None:
     """Raise ConfigError if the run would delete the model that it starts from."""
     deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED, BEST)]
-    deleted += [path.resolve() for path in directory.glob(f"checkpoints/round-{'[0-9]' * 10}.*")]
-    sources = {model_file(start): "start_from"} if (start := experiment.start_from) else {}
-    if isinstance(problem := experiment.problem, Pretrained):
-        sources |= {path / "model.safetensors": "[problem] model" for path in problem.directories}
+    deleted += [path.resolve() for path in directory.glob(f"checkpoints/{ROUND_PATTERN}.*")]
+
+    sources: dict[Path, str] = {}  # the setting that refers to each model file
+    if experiment.start_from:
+        sources[model_file(experiment.start_from)] = "start_from"
+    if isinstance(experiment.problem, Pretrained):
+        for path in experiment.problem.directories:
+            sources[path / "model.safetensors"] = "[problem] model"
+
     for file, key in sources.items():
-        if any(map(file.resolve().is_relative_to, deleted)):
+        resolved = file.resolve()
+        if any(resolved.is_relative_to(path) for path in deleted):
             message = (
                 f"the run would delete the model that {key} refers to, which is in {directory}"
             )
             raise ConfigError(f"{message}; choose a different --out", key="--out", code="conflict")
 
 
-def _contents(directory: Path) -> list[str]:
+def _replaces_finished_run(directory: Path, resumed: Checkpoint) -> bool:
+    finished = _finished_rounds(directory)
+    if finished is None:
+        return False
+    checkpoints = (directory / "checkpoints").resolve()
+    is_from_this_run = resumed.path is None or resumed.path.parent.resolve() == checkpoints
+    return not is_from_this_run or resumed.snapshot.round < finished
+
+
+def _existing_results(directory: Path) -> list[str]:
     """List the files and subdirectories that a new run would replace."""
     rounds = directory / "rounds.jsonl"
     names = [name for name in (*FINAL_FILES, EXPORTED, rounds.name) if (directory / name).exists()]
     if list_checkpoints(directory / "checkpoints"):
         names.append("checkpoints")
+
     if rounds.is_file() and not rounds.stat().st_size:
         has_model = "model.npy" in names or "checkpoints" in names
         if not has_model or summary_in(directory).get("rounds") == 0:
@@ -131,15 +156,20 @@ def _finished_rounds(directory: Path) -> int | None:
     """The number of rounds of the finished run in the directory; None if there is none."""
     if summary := summary_in(directory):
         return None if "stopped" in summary else int(summary["rounds"])
+
     # The summary may have been lost. Without it, a model counts as finished unless the files show
     # that rounds remain.
     if not (directory / "model.npy").exists():
         return None
-    recorded = planned = 0
+
+    recorded = 0
+    planned = 0
     with suppress(OSError, ConfigError), (directory / "rounds.jsonl").open("rb") as lines:
         recorded = sum(1 for _ in lines)
         planned = read_toml(directory / "experiment.toml").get("rounds", 0)
-    return None if 0 < recorded < planned else max(recorded, planned)
+    if 0 < recorded < planned:
+        return None
+    return max(recorded, planned)
 
 
 def summary_in(directory: Path) -> dict[str, Any]:

@@ -71,45 +71,39 @@ class Results(AbstractContextManager["Results"]):
         is_new = not (directory / "rounds.jsonl").exists()
         if is_new and not overwrite:  # before the file is created, to leave no trace
             check_no_results(directory, resumed, resume=resume)
+
         self.directory = directory
         self.resumed = resumed
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.totals = ServerTotals(experiment.devices.count)
+
         with writing(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
             path = directory / "rounds.jsonl"
             self._rounds = on_error.enter_context(path.open("ab+", buffering=0))
-            try:
-                on_error.enter_context(lock(path))
-            except BlockingIOError as error:
-                message = f"another run is writing to {directory}; choose a different --out"
-                raise ConfigError(message, key="--out", code="unavailable") from error
+            _lock_directory(directory, on_error)
             if not overwrite:
                 check_no_results(directory, resumed, resume=resume)
-            file = directory / "experiment.toml"
-            is_same = file.exists() and file.read_bytes() == _encode_experiment(experiment)
-            if is_new and file.exists() and not is_same:  # the user wrote it
-                shutil.copy(file, file.with_suffix(".toml.orig"))
+
+            is_same = _has_experiment(directory, experiment)
+            if is_new and not is_same:  # any experiment.toml was written by the user
+                _back_up_experiment(directory)
+            is_restart = resume and is_same
             if resumed is None:
-                remove_newer_checkpoints(directory, -1)
-                remove_device_states(directory)
-                if not (resume and is_same):
-                    remove_audits(directory)
-                    (directory / SENT_ROUNDS).unlink(missing_ok=True)
+                _remove_earlier_state(directory, keep_bans_and_budget=is_restart)
             else:
                 self._check_rounds(resumed, experiment)
                 remove_newer_checkpoints(directory, self.rounds)
-            kept = 0 if resumed is None else resumed.rounds_bytes
-            if resumed is not None or (resume and is_same and not overwrite):
-                self._restore_totals(kept)
-            self._rounds.truncate(kept)
+
+            kept_bytes = 0 if resumed is None else resumed.rounds_bytes
+            if resumed is not None or (is_restart and not overwrite):
+                self._restore_totals(kept_bytes)
+            self._rounds.truncate(kept_bytes)
             self._rounds.seek(0, os.SEEK_END)
             self._chain = last_link(directory)
-            for stale in FINAL_FILES:
-                (directory / stale).unlink(missing_ok=True)
-            _remove_export(directory / EXPORTED)
-            _remove_export(directory / BEST)
+
+            _remove_final_files(directory)
             write_experiment_file(directory, experiment)
             self._open_files = on_error.pop_all()
 
@@ -126,45 +120,53 @@ class Results(AbstractContextManager["Results"]):
         before = self._rounds.tell()
         try:
             while line:
-                line = line[self._rounds.write(line) :]
+                written = self._rounds.write(line)
+                line = line[written:]
         except OSError:
             with _name_in_error(self.directory / "rounds.jsonl"):
                 self._rounds.truncate(before)
                 raise
-        self.rounds = self.rounds + 1
+        self.rounds += 1
         self._chain = chain
 
     def rounds_bytes(self) -> int:
+        """The size of rounds.jsonl."""
         return self._rounds.tell()
 
     def sync(self) -> None:
+        """Flush rounds.jsonl to the disk."""
         os.fsync(self._rounds.fileno())
 
     def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
         """Write the models, and summary.json last: its presence marks the results as complete."""
         problem = prepared.experiment.problem
         objective = prepared.objective
-        if (best := session.best) is not None:
+        best = session.best
+        if best is not None:
             with _exporting(self.directory / BEST) as draft:
                 description = describe_model(prepared, best.model)
                 write_model_directory(
                     draft, problem, objective, best.model, best.buffers, description=description
                 )
+
         model = session.recorded_state.model
         buffers = session.recorded_state.buffers
         description = describe_model(prepared, model)
         if len(buffers):
-            with _name_in_error(path := self.directory / "buffers.npy"), replacing(path) as file:
+            path = self.directory / "buffers.npy"
+            with _name_in_error(path), replacing(path) as file:
                 np.save(file, buffers)
             objective = objective.with_buffers(buffers)
-        with _name_in_error(path := self.directory / "model.npy"):
+        path = self.directory / "model.npy"
+        with _name_in_error(path):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
         with _exporting(self.directory / EXPORTED) as draft:
             write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
-        for name, contents in (("model.json", description), ("summary.json", summary)):
-            if contents:
-                with _name_in_error(path := self.directory / name), replacing(path) as file:
-                    file.write(json.dumps(contents, indent=2).encode() + b"\n")
+
+        if description:
+            _write_json(self.directory / "model.json", description)
+        if summary:
+            _write_json(self.directory / "summary.json", summary)
 
     def _restore_totals(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""
@@ -177,20 +179,24 @@ class Results(AbstractContextManager["Results"]):
 
     def _check_rounds(self, resumed: Checkpoint, experiment: Experiment) -> None:
         """Check that rounds.jsonl starts with the checkpoint's rounds, and count the later ones."""
-        with (path := self.directory / "rounds.jsonl").open("rb") as file:
+        path = self.directory / "rounds.jsonl"
+        with path.open("rb") as file:
             sizes = (len(line) for line in file if line.endswith(b"\n"))
-            kept = [*islice(sizes, self.rounds)]
+            kept_sizes = list(islice(sizes, self.rounds))
             self.repeated_rounds = sum(1 for _ in sizes)
-        if (len(kept), sum(kept)) != (self.rounds, resumed.rounds_bytes):
+
+        if len(kept_sizes) != self.rounds or sum(kept_sizes) != resumed.rounds_bytes:
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
             message = f"{path} does not start with the {self.rounds} rounds of {resumed.path}"
             raise ConfigError(message + hint, code="mismatch")
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
+    """Write experiment.toml, creating the directory if necessary, and return its path."""
+    path = directory / "experiment.toml"
     with writing(directory):
         directory.mkdir(parents=True, exist_ok=True)
-        with replacing(path := directory / "experiment.toml") as file:
+        with replacing(path) as file:
             file.write(_encode_experiment(experiment))
     return path
 
@@ -206,30 +212,82 @@ def versions() -> dict[str, str]:
     }
 
 
+def _lock_directory(directory: Path, stack: ExitStack) -> None:
+    """Keep other runs out of the directory until the stack closes."""
+    try:
+        stack.enter_context(lock(directory / "rounds.jsonl"))
+    except BlockingIOError as error:
+        message = f"another run is writing to {directory}; choose a different --out"
+        raise ConfigError(message, key="--out", code="unavailable") from error
+
+
+def _has_experiment(directory: Path, experiment: Experiment) -> bool:
+    """Return True if the directory's experiment.toml was written for exactly this experiment."""
+    file = directory / "experiment.toml"
+    return file.exists() and file.read_bytes() == _encode_experiment(experiment)
+
+
+def _back_up_experiment(directory: Path) -> None:
+    file = directory / "experiment.toml"
+    if file.exists():
+        shutil.copy(file, file.with_suffix(".toml.orig"))
+
+
+def _remove_earlier_state(directory: Path, *, keep_bans_and_budget: bool) -> None:
+    remove_newer_checkpoints(directory, rounds=-1)  # all of them
+    remove_device_states(directory)
+    if not keep_bans_and_budget:
+        remove_audits(directory)
+        (directory / SENT_ROUNDS).unlink(missing_ok=True)
+
+
+def _remove_final_files(directory: Path) -> None:
+    for name in FINAL_FILES:
+        (directory / name).unlink(missing_ok=True)
+    _remove_export(directory / EXPORTED)
+    _remove_export(directory / BEST)
+
+
+def _write_json(path: Path, contents: Mapping[str, Any]) -> None:
+    with _name_in_error(path), replacing(path) as file:
+        file.write(json.dumps(contents, indent=2).encode() + b"\n")
+
+
 @contextmanager
 def _exporting(path: Path) -> Iterator[Path]:
     """Yield a draft directory, and move it to `path` if the block has created it."""
     with _name_in_error(path):
         # A partial export might load with random weights, so it is renamed when complete.
-        shutil.rmtree(draft := path.with_suffix(".draft"), ignore_errors=True)
+        draft = path.with_suffix(".draft")
+        shutil.rmtree(draft, ignore_errors=True)
         yield draft
-        if draft.exists():
-            names = [".", _EXPORT_LIST, *(str(x.relative_to(draft)) for x in draft.rglob("*"))]
-            (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
-            if path.exists():  # it contains unrelated files
-                backups = (path.with_suffix(f".orig-{number}") for number in count(1))
-                backup = path.rename(next(each for each in backups if not each.exists()))
-                logger.warning("moved the files that were in %s to %s", path, backup)
-            draft.rename(path)
+        if not draft.exists():
+            return
+
+        names = [".", _EXPORT_LIST]
+        names += [str(file.relative_to(draft)) for file in draft.rglob("*")]
+        (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
+
+        if path.exists():  # it contains unrelated files
+            candidates = (path.with_suffix(f".orig-{number}") for number in count(1))
+            backup = next(candidate for candidate in candidates if not candidate.exists())
+            path.rename(backup)
+            logger.warning("moved the files that were in %s to %s", path, backup)
+        draft.rename(path)
 
 
 def _remove_export(path: Path) -> None:
     """Remove the exported model of an earlier run, but leave unrelated files in its directory."""
     with suppress(FileNotFoundError, NotADirectoryError):
-        own = {path / name for name in (path / _EXPORT_LIST).read_text("utf-8").splitlines()}
-        for file in sorted(own & {path, *path.rglob("*")}, reverse=True):  # directories come last
+        names = (path / _EXPORT_LIST).read_text("utf-8").splitlines()
+        exported = {path / name for name in names}
+        present = {path, *path.rglob("*")}
+        for file in sorted(exported & present, reverse=True):  # directories come last
             with suppress(OSError):
-                (file.rmdir if file.is_dir() else file.unlink)()
+                if file.is_dir():
+                    file.rmdir()
+                else:
+                    file.unlink()
 
 
 def _encode_experiment(experiment: Experiment) -> bytes:

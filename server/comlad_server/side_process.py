@@ -20,7 +20,12 @@ from comlad.errors import describe_exception
 class SideProcess:
     """Starts a process whose module calls `run_side_process`.
 
-    `warn` gets the reason if it fails. `communicate` uses its socket, in a thread, until it closes.
+    Args:
+        command: The name of the module, followed by its arguments.
+        warn: Called with the reason if the process fails.
+        communicate: Called in a thread with the socket to the process. It must return when the
+            socket closes.
+        descriptors: File descriptors that the process inherits.
     """
 
     def __init__(
@@ -35,12 +40,14 @@ class SideProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._files = ExitStack()
         try:
-            self._link, other = map(self._files.enter_context, socket.socketpair())
+            self._link, child_link = socket.socketpair()
+            self._files.enter_context(self._link)
+            self._files.enter_context(child_link)
             self._output = self._files.enter_context(TemporaryFile("w+"))  # noqa: SIM115  # see `end`
             self._errors = self._files.enter_context(TemporaryFile("w+"))  # noqa: SIM115  # see `end`
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", *command],
-                stdin=other.fileno(),
+                stdin=child_link.fileno(),
                 stdout=self._output,
                 stderr=self._errors,
                 pass_fds=descriptors,
@@ -51,7 +58,8 @@ class SideProcess:
             self._files.close()
             warn(str(error))
             return
-        other.close()
+
+        child_link.close()
         self._thread = Thread(target=self._follow, args=(self._process, communicate), daemon=True)
         self._thread.start()
 
@@ -88,10 +96,13 @@ class SideProcess:
         with suppress(OSError):  # the process has failed
             communicate(self._link)
             self._link.shutdown(socket.SHUT_WR)
+
         status = process.wait()
-        if status > 0 or (status < 0 and not self._is_killed):  # negative: by a signal
+        has_failed = status > 0 or (status < 0 and not self._is_killed)  # negative: by a signal
+        if has_failed:
             self._errors.seek(0)
-            self._warn((self._errors.read().strip() or "no reason given").splitlines()[-1])
+            errors = self._errors.read().strip() or "no reason given"
+            self._warn(errors.splitlines()[-1])
 
 
 def run_side_process(main: Callable[..., object], niceness: int) -> None:
@@ -101,7 +112,8 @@ def run_side_process(main: Callable[..., object], niceness: int) -> None:
     with suppress(OSError):  # not allowed in some sandboxes
         os.nice(niceness)
     try:
-        main(socket.socket(fileno=os.dup(0)), *sys.argv[1:])
+        link = socket.socket(fileno=os.dup(0))  # stdin
+        main(link, *sys.argv[1:])
     except Exception as error:
         sys.exit(describe_exception(error))
 

@@ -64,6 +64,6 @@ def test_waits_while_the_state_makes_progress(
         audits.closed(MagicMock(opened=MagicMock(byte_count=MagicMock(ByteCount))))
         for number in range(1, 101):
             asyncio.get_running_loop().call_later(5 * number, send, number == 100)
-        await audits._states(MagicMock(wanted=list))
+        await audits._receive_states(MagicMock(wanted=list))
 
     assert simulate(audit()) - round_s == pytest.approx(waited_s)

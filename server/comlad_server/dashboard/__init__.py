@@ -1,4 +1,8 @@
-"""The dashboard, which shows runs in a browser: live from a separate process, or as dashboard.html."""
+"""The dashboard, which shows runs in a browser, either live or as a saved dashboard.html.
+
+Read `_process.py` first: it starts the separate process that serves the live dashboard.
+`_contents.py` builds the data that both forms show.
+"""
 
 from comlad_server.dashboard._contents import write_dashboard
 from comlad_server.dashboard._process import Dashboard

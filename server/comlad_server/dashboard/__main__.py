@@ -19,17 +19,19 @@ _LAST_VIEW_S = 5.0
 
 
 def main(link: socket.socket, listener: str) -> None:
+    """Serve until the run ends; `listener` is the descriptor of the listening socket."""
     earliest_exit = time.monotonic() + _MIN_LIFETIME_S
     run = RunLink(link)
     settings = run.settings
-    directory = settings["run"] and Path(settings["run"])
+    directory = Path(settings["run"]) if settings["run"] else None
     server = DashboardServer(
-        render(None),
-        Views(Path(settings["root"]), directory, run.status, run.is_over),
-        Access(**settings["access"]),
-        TlsKeys(Path(settings["keys"])) if settings["keys"] else None,
-        run.is_healthy,
+        document=render(None),
+        views=Views(Path(settings["root"]), run=directory, status=run.status, is_over=run.is_over),
+        access=Access(**settings["access"]),
+        keys=TlsKeys(Path(settings["keys"])) if settings["keys"] else None,
+        is_healthy=run.is_healthy,
     )
+
     with server.serving(socket.socket(fileno=int(listener))):
         run.follow()
         try:

@@ -29,10 +29,13 @@ class Access:
         """Return the reason to refuse a request, or an empty string to allow it."""
         if not self.token:
             host = headers.get("Host", "")
-            reason = f"use localhost or an IP address, not {host!r}"
-            return "" if is_localhost_or_ip(host) else reason
+            if is_localhost_or_ip(host):
+                return ""
+            return f"use localhost or an IP address, not {host!r}"
+
+        expected = f"{self.cookie}={self.token}"
         cookies = headers.get("Cookie", "").split(";")
-        if is_watcher or any(_equal(c.strip(), f"{self.cookie}={self.token}") for c in cookies):
+        if is_watcher or any(_equal(cookie.strip(), expected) for cookie in cookies):
             return ""
         return "access denied; open the URL with the token that the server printed at startup"
 
@@ -41,7 +44,10 @@ class Access:
         if not self.token or not _equal(token, self.token):
             return ""
         # Lax rather than Strict, so that links from other sites work.
-        return f"{self.cookie}={token}; Path=/; HttpOnly; SameSite=Lax{'; Secure' * is_encrypted}"
+        cookie = f"{self.cookie}={token}; Path=/; HttpOnly; SameSite=Lax"
+        if is_encrypted:
+            cookie += "; Secure"
+        return cookie
 
 
 class TlsKeys:
@@ -64,23 +70,27 @@ class TlsKeys:
             return False
         names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
         try:
-            (identity,) = map(parse_identity, names)
+            (identity,) = [parse_identity(name) for name in names]  # exactly one name is valid
         except (ConfigError, ValueError):
             return False
         return identity.role != "devices"
 
     def _update(self) -> None:
         names = ("ca.pem", "cert.pem", "key.pem", "crl.pem")
-        if (times := file_times(self._directory, *names)) == self._seen:
+        times = file_times(self._directory, *names)
+        if times == self._seen:
             return
+
+        has_revocation_list = times[names.index("crl.pem")] is not None
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.verify_mode = ssl.CERT_OPTIONAL
             context.load_cert_chain(self._directory / "cert.pem", self._directory / "key.pem")
             context.load_verify_locations(self._directory / "ca.pem")
-            if times[-1] is not None:  # an older or deleted list must not lift a revocation
+            if has_revocation_list:  # an older or deleted list must not lift a revocation
                 ca = read_keys(self._directory).ca
-                self._revoked.update(read_revocation_list(self._directory / "crl.pem", ca).dates)
+                revocations = read_revocation_list(self._directory / "crl.pem", ca)
+                self._revoked.update(revocations.dates)
         except (OSError, ConfigError):  # the files may be only partly replaced
             if not self._seen:
                 raise
@@ -90,4 +100,5 @@ class TlsKeys:
 
 
 def _equal(one: str, other: str) -> bool:
+    """Compare in constant time, so that the duration does not reveal the token."""
     return compare_digest(one.encode(), other.encode())

@@ -4,7 +4,7 @@ import json
 import math
 import os
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from statistics import median
@@ -16,9 +16,11 @@ from comlad.files import write_file
 from comlad.rounds import Devices, byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
-_MEAN_ROUNDS = 10
-_SELECTION = ("best", "stopped_early")
-_AXES = ("rounds", "up_message_bytes", "seconds")
+_MEAN_ROUNDS = 10  # the number of rounds over which the measures of replies are averaged
+_SELECTION = ("best", "stopped_early")  # the keys of summary.json about model selection
+_AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a plot may use
+# Downsampling frees a quarter of the rows, so that it need not run again in the next round.
+_DOWNSAMPLED_SHARE = 0.75
 
 _Row = Mapping[str, float]  # from `Totals.row`
 _SCRIPTS = ("text", "run", "curves", "distances", "devices", "dashboard")
@@ -26,7 +28,11 @@ _STATIC = Path(__file__).with_name("static")
 
 
 def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> Path:
-    """Write a self-contained dashboard.html to `out` (default: the first run), and return its path."""
+    """Write a self-contained dashboard.html of these runs, and return its path.
+
+    Args:
+        out: The directory of the file (default: that of the first run).
+    """
     runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])
     views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
@@ -54,8 +60,8 @@ def _read(name: str) -> str:
 def find_runs(root: Path, depth: int) -> list[Path]:
     """Find the run directories up to `depth` levels below `root`, sorted by name."""
     runs = []
-    for name, subdirectories, files in os.walk(root):
-        directory = Path(name)
+    for path, subdirectories, files in os.walk(root):
+        directory = Path(path)
         if len(directory.relative_to(root).parts) < depth:
             subdirectories[:] = sorted(name for name in subdirectories if not name.startswith("."))
         else:
@@ -87,24 +93,33 @@ class RunContents:
                 self._clear()
             elif run.totals.sites.get("rounds") == run.totals.rounds:  # the final model
                 self._add_sites(run.totals.sites["metrics"])
+
             # Parse only [devices]: other components may require PyTorch.
             devices = read_fields(Devices, run.experiment["devices"])
             seed = run.experiment["seed"]
+            replies = list(self._replies)
+            if devices.redraw:
+                byzantine = None
+                replies = replies[-1:]  # a mean would mix a device's honest and Byzantine rounds
+            else:
+                byzantine = sorted(byzantine_devices(devices, seed))
+
+            summary = run.summary or {}
             return {
                 "experiment": run.experiment,
-                "byzantine": None if devices.redraw else sorted(byzantine_devices(devices, seed)),
+                "byzantine": byzantine,
                 "status": status or run.status().to_json(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._sites.columns(),
-                "selection": {key: (run.summary or {}).get(key) for key in _SELECTION},
-                "replies": _means([*self._replies][-1:] if devices.redraw else self._replies),
+                "selection": {key: summary.get(key) for key in _SELECTION},
+                "replies": _means(replies),
             }
 
     def _clear(self) -> None:
         self._evaluated = Curve()
         self._sites = Curve()
         self._axes = dict.fromkeys(_AXES, 0.0)  # after the last round
-        self._replies = deque[ReplyMeasures](maxlen=_MEAN_ROUNDS)
+        self._replies: deque[ReplyMeasures] = deque(maxlen=_MEAN_ROUNDS)
 
     def _add(self, record: RoundRecord) -> None:
         if record.round == 0:
@@ -129,7 +144,8 @@ class Curve:
     """
 
     def __init__(self, limit: int = 1000) -> None:
-        self._limit, self._width = limit, 1  # the width is the number of rounds in a range
+        self._limit = limit
+        self._width = 1  # the number of rounds in a range
         self._metrics: tuple[str, ...] = ()
         self._rows: list[_Row] = []
 
@@ -141,41 +157,58 @@ class Curve:
         if metrics or not self._metrics:
             self._metrics = tuple(metrics)
             self._rows.append(row)
+
         if len(self._rows) > self._limit:
             self._downsample()
-            while len(self._rows) > 0.75 * self._limit and self._width <= row["rounds"]:
+            target = _DOWNSAMPLED_SHARE * self._limit
+            while len(self._rows) > target and self._width <= row["rounds"]:
                 self._width *= 2
                 self._downsample()
 
     def columns(self) -> dict[str, list[float | None]]:
         """The values by name, in round order; None marks a missing value."""
-        rows = {row["rounds"]: row for row in self._rows}.values()  # the last one of a round counts
-        names = dict.fromkeys(name for row in rows for name in row)
-        columns = {name: [row.get(name, math.nan) for row in rows] for name in names}
-        return {name: [None if math.isnan(x) else x for x in xs] for name, xs in columns.items()}
+        last_of_round = {row["rounds"]: row for row in self._rows}
+        rows = last_of_round.values()
+        columns: dict[str, list[float | None]] = {}
+        for row in rows:
+            for name in row:
+                columns.setdefault(name, [])
+
+        for name, column in columns.items():
+            for row in rows:
+                value = row.get(name, math.nan)
+                column.append(None if math.isnan(value) else value)
+        return columns
 
     def _downsample(self) -> None:
         rows = self._rows
         kept = {0, len(rows) - 1}
-        for _, group in groupby(range(len(rows)), lambda i: rows[i]["rounds"] // self._width):
-            indices = [*group]
+        ranges = groupby(range(len(rows)), key=lambda i: rows[i]["rounds"] // self._width)
+        for _, group in ranges:
+            indices = list(group)
             for name in self._metrics or ("update_norm",):
                 values = {i: rows[i].get(name, math.nan) for i in indices}
                 gaps = [i for i in indices if math.isnan(values[i])]
                 ranked = sorted(values.keys() - gaps, key=values.__getitem__)
-                kept.update(gaps[-1:], ranked[:1], ranked[-1:])
+                if gaps:
+                    kept.add(gaps[-1])
+                if ranked:
+                    kept.add(ranked[0])
+                    kept.add(ranked[-1])
         self._rows = [rows[i] for i in sorted(kept)]
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:
-    return {
-        name: _mean_distances(lists) if name == "distance" else [*map(_mean, *lists)]
-        for name in ("distance", "seconds")
-        if (lists := [measures[name] for measures in rounds if name in measures])
-    }
+    """Average each measure by device, over the rounds that have it."""
+    means = {}
+    if distances := [measures["distance"] for measures in rounds if "distance" in measures]:
+        means["distance"] = _mean_distances(distances)
+    if seconds := [measures["seconds"] for measures in rounds if "seconds" in measures]:
+        means["seconds"] = [_mean(of_device) for of_device in zip(*seconds, strict=False)]
+    return means
 
 
-def _mean(*values: float | None) -> float | None:
+def _mean(values: Iterable[float | None]) -> float | None:
     numbers = [value for value in values if value is not None]
     return sum(numbers) / len(numbers) if numbers else None
 
@@ -186,11 +219,21 @@ def _mean_distances(rounds: Sequence[Sequence[float | None]]) -> list[float | No
     Distances drift as training proceeds. The mean of a device that missed some rounds is therefore
     rescaled by the ratio of the typical distance in all rounds to that in its own rounds.
     """
-    medians = [median([each for each in row if each is not None] or [0.0]) for row in rounds]
+    medians = []
+    for row in rounds:
+        measured = [distance for distance in row if distance is not None]
+        medians.append(median(measured) if measured else 0.0)
     typical = sum(medians) / len(medians)
+
     means = []
     for distances in zip(*rounds, strict=True):
-        own = _mean(*(m for m, each in zip(medians, distances, strict=True) if each is not None))
-        mean = _mean(*distances)
-        means.append(mean * typical / own if mean and own else mean)
+        typical_when_present = _mean(
+            round_median
+            for round_median, distance in zip(medians, distances, strict=True)
+            if distance is not None
+        )
+        mean = _mean(distances)
+        if mean and typical_when_present:
+            mean = mean * typical / typical_when_present
+        means.append(mean)
     return means

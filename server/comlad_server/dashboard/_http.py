@@ -32,6 +32,7 @@ _MAX_REQUEST_BYTES = 16384
 _TIMEOUT_S = 15.0
 # The longest silence on an event stream; writing is the only way to detect a vanished browser.
 _HEARTBEAT_S = 10.0
+_HEARTBEAT = b":\n\n"  # an empty comment, which browsers ignore
 
 _HEADERS = {
     "Cache-Control": "no-store",
@@ -78,6 +79,7 @@ class DashboardServer:
             listener.close()
 
     def wait_for_streams(self, timeout_s: float) -> None:
+        """Block until all event streams have closed, or the time is up."""
         end = time.monotonic() + timeout_s
         while self.streams and time.monotonic() < end:
             time.sleep(0.02)
@@ -95,13 +97,15 @@ class DashboardServer:
                     client, _ = await loop.sock_accept(listener)
                 except OSError:  # aborted by the client, or out of file descriptors
                     continue
-                connections = [each for each in connections if each.client.fileno() >= 0]
+
+                connections = [other for other in connections if other.is_open()]
                 if len(connections) >= _MAX_CONNECTIONS:
-                    if (idle := next((c for c in connections if not c.has_request), None)) is None:
+                    idle = [other for other in connections if not other.has_request]
+                    if not idle:
                         client.close()
                         continue
-                    idle.drop()
-                    connections.remove(idle)
+                    idle[0].drop()
+                    connections.remove(idle[0])
                 connections.append(_Connection(server, client, self._keys))
         finally:
             for connection in connections:
@@ -115,7 +119,9 @@ class DashboardServer:
         connection.timer.cancel()
         try:
             response = await self._authorize(request)
-            return await self._route(request, connection) if response is None else response
+            if response is not None:
+                return response
+            return await self._route(request, connection)
         except Exception as error:  # for instance a file that is corrupt or was just deleted
             reason = str(error) if isinstance(error, ComladError) else describe_exception(error)
             return _text(500, reason)
@@ -130,27 +136,45 @@ class DashboardServer:
         if request.path == "/health":
             is_healthy = await asyncio.to_thread(self._is_healthy)
             return _text(200, "serving") if is_healthy else _text(503, "not serving")
-        if cookie := self._access.new_cookie(request.query.get("token", ""), keys is not None):
-            return _response(b"", "text/plain", 303, {"Set-Cookie": cookie, "Location": "./"})
+
+        token = request.query.get("token", "")
+        if cookie := self._access.new_cookie(token, is_encrypted=keys is not None):
+            headers = {"Set-Cookie": cookie, "Location": "./"}
+            return _response(b"", "text/plain", status=303, headers=headers)
+
         is_watcher = keys is not None and keys.is_watcher(request.get_extra_info("peercert"))
         refusal = self._access.refusal(request.headers, is_watcher)
         return _text(403, refusal) if refusal else None
 
     async def _route(self, request: web.BaseRequest, client: "_Connection") -> web.StreamResponse:
-        if (path := request.path) == "/":
+        path = request.path
+        if path == "/":
             policy = {"Content-Security-Policy": _content_policy(self._document)}
-            return _response(self._document.encode(), "text/html", 200, policy)
+            return _response(self._document.encode(), "text/html", headers=policy)
         if path == "/runs":
-            return _response(await asyncio.to_thread(self._views.list), "application/json")
-        if path != "/events" and not path.startswith("/runs/"):
+            runs = await asyncio.to_thread(self._views.list)
+            return _response(runs, "application/json")
+
+        if path == "/events":
+            run_id = request.query.get("run", "")
+        elif path.startswith("/runs/"):
+            run_id = path.removeprefix("/runs/")
+        else:
             return _text(404, "no such page")
-        id = request.query.get("run", "") if path == "/events" else path.removeprefix("/runs/")
-        if (view := await asyncio.to_thread(self._views.find, id)) is None:
+
+        view = await asyncio.to_thread(self._views.find, run_id)
+        if view is None:
             return _text(404, "no such run")
         if path == "/events":
             return await self._stream(request, client, view)
+        return await self._send_view(request, client, view)
+
+    async def _send_view(
+        self, request: web.BaseRequest, client: "_Connection", view: RunView
+    ) -> web.StreamResponse:
         update = await asyncio.to_thread(view.next)
-        await (response := _response(update.text, "application/json")).prepare(request)
+        response = _response(update.text, "application/json")
+        await response.prepare(request)
         client.restart_timer()
         await response.write_eof()
         if update.is_last:
@@ -162,6 +186,7 @@ class DashboardServer:
     ) -> web.StreamResponse:
         if self.streams >= _MAX_STREAMS:
             return _text(503, f"the dashboard is already open in {_MAX_STREAMS} tabs; close one")
+
         response = web.StreamResponse(headers=_HEADERS | {"Content-Type": "text/event-stream"})
         response.force_close()
         self.streams += 1
@@ -172,9 +197,11 @@ class DashboardServer:
             with suppress(Exception):  # too late for a status code; the browser asks again
                 while request.method == "GET":
                     client.restart_timer()
-                    is_new = update.number != seen
+                    if update.number != seen:
+                        await response.write(b"data: %b\n\n" % update.text)
+                    else:
+                        await response.write(_HEARTBEAT)
                     seen = update.number
-                    await response.write(b"data: %b\n\n" % update.text if is_new else b":\n\n")
                     if update.is_last:
                         await response.write_eof()
                         self.has_shown_end.set()
@@ -196,10 +223,14 @@ class _Connection(web.RequestHandler):
         self.has_request = False
         self._received = 0
         self.timer = loop.call_later(_TIMEOUT_S, self.drop)
+
         context = None if keys is None else keys.context()
         handshake = loop.connect_accepted_socket(lambda: self, client, ssl=context)
         self._start = loop.create_task(handshake)
         self._start.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
+
+    def is_open(self) -> bool:
+        return self.client.fileno() >= 0
 
     def restart_timer(self) -> None:
         self.timer.cancel()

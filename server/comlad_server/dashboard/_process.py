@@ -47,6 +47,7 @@ class Dashboard:
         self.check_platform()
         check_address("--dashboard", address)
         self._listener = listening(address)
+
         host = address.rpartition(":")[0]
         port = self._listener.getsockname()[1]
         is_open = is_public or is_loopback(address)
@@ -54,12 +55,16 @@ class Dashboard:
         # The cookie's name includes the port, because all ports of a host share their cookies.
         self._access = {"token": token, "cookie": f"comlad-{port}"}
         self._keys = None if is_open or keys is None else read_keys(keys, SERVER).directory
+
         if host in _WILDCARDS or (is_open and not is_localhost_or_ip(host)):
             host = "localhost" if is_open else socket.gethostname()
         scheme = "http" if self._keys is None else "https"
-        self.url = f"{scheme}://{host}:{port}/{token and f'?token={token}'}"
+        query = f"?token={token}" if token else ""
+        self.url = f"{scheme}://{host}:{port}/{query}"
+
         self._process: SideProcess | None = None
-        self._is_over = self._exit_now = False
+        self._is_over = False
+        self._exit_now = False
 
     @staticmethod
     def check_platform() -> None:
@@ -78,16 +83,19 @@ class Dashboard:
             run: The directory of the live run, if any; dashboard.html is written there at the end.
             root: The directory that is searched for runs (default: the parent of `run`).
             status: Returns the live status as JSON, or None to read it from the files.
+            is_healthy: Returns True while devices can connect to the run.
         """
         if root is None:
             assert run is not None
             parent = run.absolute().parent
-            root = run if parent == parent.parent else parent  # not the root of the file system
+            is_file_system_root = parent == parent.parent
+            root = run if is_file_system_root else parent
+
         settings = {
             "root": str(root.absolute()),
-            "run": run and str(run.absolute()),
+            "run": None if run is None else str(run.absolute()),
             "access": self._access,
-            "keys": self._keys and str(self._keys.absolute()),
+            "keys": None if self._keys is None else str(self._keys.absolute()),
         }
 
         def state() -> dict[str, Any]:
@@ -102,7 +110,7 @@ class Dashboard:
         warn = partial(logger.warning, "the dashboard failed, but the run continues: %s")
         listener = self._listener.fileno()
         command = ["comlad_server.dashboard", str(listener)]
-        self._process = SideProcess(command, warn, answer, [listener])
+        self._process = SideProcess(command, warn, communicate=answer, descriptors=[listener])
         self._listener.close()
 
     def wait(self) -> None:
@@ -110,7 +118,11 @@ class Dashboard:
             self._process.wait()
 
     def end(self, at_once: bool = False) -> None:
-        """Show the end and write dashboard.html; `at_once` skips the wait for a starting browser."""
+        """Show the end of the run, and write dashboard.html.
+
+        Args:
+            at_once: Do not wait for a browser that is still starting.
+        """
         self._listener.close()
         self._is_over = True
         self._exit_now = at_once
@@ -124,6 +136,7 @@ class Dashboard:
 
     @contextmanager
     def served(self, run: Path | None, root: Path | None = None) -> Iterator[None]:
+        """Serve while the block runs; the arguments are those of `start`."""
         self.start(run, root)
         try:
             yield
@@ -149,10 +162,12 @@ class RunLink:
         self._answered = threading.Event()
 
     def follow(self) -> None:
+        """Receive the run's state until the run ends or is killed."""
         with suppress(ConnectionError):
             for line in self._lines:
                 self._state |= json.loads(line)
                 self._answered.set()
+
         if "exit_now" not in self._state:  # killed
             self._state["is_healthy"] = False
             if self._state["status"] is not None:
@@ -170,7 +185,8 @@ class RunLink:
 
     def _ask(self) -> dict[str, Any]:
         # Rate-limited, so that a flood of requests cannot slow down the run.
-        if (now := time.monotonic()) >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
+        now = time.monotonic()
+        if now >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
             self._asked_s = now
             self._answered.clear()
             with suppress(OSError):  # the run has just ended
@@ -180,6 +196,7 @@ class RunLink:
 
 
 def listening(address: str) -> socket.socket:
+    """Create a socket that listens on HOST:PORT, or raise ConfigError."""
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -190,7 +207,9 @@ def listening(address: str) -> socket.socket:
 
 def is_localhost_or_ip(host: str) -> bool:
     """Return True if a Host header is localhost or an IP address, with or without a port."""
-    name = host if host.endswith("]") else host.rpartition(":")[0] or host
+    name = host
+    if not host.endswith("]"):  # otherwise it is an IPv6 address without a port
+        name = host.rpartition(":")[0] or host
     with suppress(ValueError):
         ip_address(name.removeprefix("[").removesuffix("]"))
         return True

@@ -18,10 +18,11 @@ from comlad_server.dashboard._contents import RunContents, find_runs
 # The minimum interval between two reads of a run's files, or two scans for runs.
 _INTERVAL_S = 1.0
 # Each read is followed by a pause of this many times its duration.
-_PAUSE = 5
+_PAUSE_FACTOR = 5
 # Deep enough to find out/reproduction/fig4/runs/KEY below out.
 _MAX_DEPTH = 4
 _MAX_CACHED_VIEWS = 16
+_UNFINISHED = ("waiting", "training")
 
 # Returns the status as `comlad watch --json` prints it, or None to read it from the files.
 Status = Callable[[], Mapping[str, Any] | None]
@@ -37,6 +38,11 @@ class Update(NamedTuple):
     is_last: bool
 
 
+class _ListedRun(NamedTuple):
+    file_times: tuple[int, ...]  # of rounds.jsonl and summary.json; 0 for a missing file
+    entry: _Entry
+
+
 class Views:
     """The runs below `root`. `run` is the live run, if any; `is_over` is set when it ends."""
 
@@ -44,17 +50,19 @@ class Views:
         self, root: Path, run: Path | None, status: Status, is_over: threading.Event
     ) -> None:
         self._root = root.resolve()
-        live = run and run.resolve()
+        live = None if run is None else run.resolve()
         # A live run may be in a large directory such as /tmp, so only its siblings are listed.
         self._depth = _MAX_DEPTH if run is None else 1
         self._lock = threading.Lock()
         self._next_refresh_s = -math.inf
-        self._runs: dict[str, Path] = {}
+        self._runs: dict[str, Path] = {}  # by id
         self._list = b""
-        self._entries: dict[Path, tuple[tuple[int, ...], _Entry]] = {}
+        self._listed: dict[Path, _ListedRun] = {}
 
         def new_view(id: str, directory: Path) -> RunView:
-            return RunView(id, directory, status if directory == live else lambda: None, is_over)
+            if directory == live:
+                return RunView(id, directory, status=status, is_over=is_over)
+            return RunView(id, directory, status=lambda: None, is_over=is_over)
 
         self._view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
 
@@ -65,37 +73,57 @@ class Views:
             return self._list
 
     def find(self, id: str) -> "RunView | None":
+        """The view of the run with this id, which is its path below the root; None if unknown."""
         with self._lock:
             if id not in self._runs:
                 self._refresh()
-            return self._view(id, self._runs[id]) if id in self._runs else None
+            if id not in self._runs:
+                return None
+            return self._view(id, self._runs[id])
 
     def _refresh(self) -> None:
-        if (started_s := time.monotonic()) < self._next_refresh_s:
+        started_s = time.monotonic()
+        if started_s < self._next_refresh_s:
             return
-        # Ignore symbolic links that point outside the root.
-        found = [path.resolve() for path in find_runs(self._root, self._depth)]
-        self._runs = {
-            path.name if path == self._root else str(path.relative_to(self._root)): path
-            for path in found
-            if path.is_relative_to(self._root)
-        }
-        entries = {}
+
+        self._runs = self._scan()
+        listed = {}
         for id, directory in self._runs.items():
             with suppress(OSError, ValueError, KeyError, ConfigError):  # it is being written
-                times = tuple(t or 0 for t in file_times(directory, "rounds.jsonl", "summary.json"))
-                known, entry = self._entries.get(directory, (None, {}))
-                # The files of a killed run do not change, so always reread unfinished runs.
-                if times != known or entry["state"] in ("waiting", "training"):
-                    entry = _summary_entry(directory) or self._view(id, directory).entry()
-                entries[directory] = times, {"id": id, **entry}
-        self._entries = entries
-        newest = sorted(entries.values(), key=lambda each: each[0], reverse=True)
-        self._list = json.dumps([entry for _, entry in newest]).encode()
+                listed[directory] = self._list_run(id, directory)
+        self._listed = listed
+
+        newest_first = sorted(listed.values(), key=lambda run: run.file_times, reverse=True)
+        self._list = json.dumps([run.entry for run in newest_first]).encode()
         self._next_refresh_s = _next_refresh(started_s)
+
+    def _scan(self) -> dict[str, Path]:
+        """The run directories by id, without symbolic links that point outside the root."""
+        runs = {}
+        for path in find_runs(self._root, self._depth):
+            directory = path.resolve()
+            if directory == self._root:
+                runs[directory.name] = directory
+            elif directory.is_relative_to(self._root):
+                runs[str(directory.relative_to(self._root))] = directory
+        return runs
+
+    def _list_run(self, id: str, directory: Path) -> _ListedRun:
+        modified = file_times(directory, "rounds.jsonl", "summary.json")
+        times = tuple(time_ns or 0 for time_ns in modified)
+
+        cached = self._listed.get(directory)
+        # The files of a killed run do not change, so always reread unfinished runs.
+        if cached and cached.file_times == times and cached.entry["state"] not in _UNFINISHED:
+            entry = cached.entry
+        else:
+            entry = _summary_entry(directory) or self._view(id, directory).entry()
+        return _ListedRun(times, {"id": id, **entry})
 
 
 class RunView:
+    """The view of one run, which is rebuilt on demand; safe to use from any thread."""
+
     def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
         self._id = id
         self._status = status
@@ -132,9 +160,12 @@ class RunView:
         is_last = self._is_over.is_set()
         if started_s < self._next_refresh_s and is_last == self._update.is_last:
             return
+
         self._view = {"id": self._id, **self._contents.view(self._status())}
         text = json.dumps(self._view).encode()
-        number = self._update.number + (text != self._update.text)
+        number = self._update.number
+        if text != self._update.text:
+            number += 1
         self._update = Update(number, text, is_last)
         self._next_refresh_s = _next_refresh(started_s)
 
@@ -142,12 +173,13 @@ class RunView:
 def _next_refresh(started_s: float) -> float:
     """The time of the next read, chosen to leave most of the CPU to the run."""
     now = time.monotonic()
-    return now + max(_INTERVAL_S, _PAUSE * (now - started_s))
+    return now + max(_INTERVAL_S, _PAUSE_FACTOR * (now - started_s))
 
 
 def _summary_entry(directory: Path) -> _Entry | None:
     """Like `RunView.entry`, but from the summary alone; None if the run has not ended."""
-    if (summary := read_summary(directory)) is None:
+    summary = read_summary(directory)
+    if summary is None:
         return None
     return {
         "name": summary["experiment"]["name"],

@@ -1,6 +1,6 @@
 """Prometheus metrics, computed from the run's status at each scrape."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -19,11 +19,15 @@ _WAITING_CONNECTIONS = 128
 
 
 class MetricsCollector(Collector):
+    """Converts the tracker's status to metric families, omitting those without a value."""
+
     def __init__(self, tracker: StatusTracker) -> None:
         self._tracker = tracker
 
     def collect(self) -> list[Metric]:
-        return [metric for metric in _metrics(self._tracker.status()) if metric.samples]
+        status = self._tracker.status()
+        metrics = [*_run_metrics(status), *_device_metrics(status)]
+        return [metric for metric in metrics if metric.samples]
 
 
 @contextmanager
@@ -39,6 +43,7 @@ def serve_metrics(
         server, thread = start_http_server(port, host, registry)
     except OSError as error:
         raise cannot_listen("--metrics", address) from error
+
     metrics = cast(WSGIApplication, server.get_app())
 
     def answer(environment: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -58,67 +63,127 @@ def serve_metrics(
         thread.join()
 
 
-def _metrics(status: RunStatus) -> Iterator[Metric]:
+def _run_metrics(status: RunStatus) -> Iterator[Metric]:
     yield _metric("rounds_total", "Rounds closed.", status.closed_rounds)
     yield _metric("round", "The open round.", status.closed_rounds)
     yield _metric("loss", "Loss of the last evaluated model.", status.loss)
-    text = "Accuracy of the last evaluated model on held-out samples."
-    yield _metric("accuracy", text, status.accuracy)
-    text = "Latest value of each metric of the server, and of each combined site metric."
-    yield _metric("metric", text, status.metrics, "name")
+    yield _metric(
+        "accuracy", "Accuracy of the last evaluated model on held-out samples.", status.accuracy
+    )
+    yield _metric(
+        "metric",
+        "Latest value of each metric of the server, and of each combined site metric.",
+        status.metrics,
+        labels=["name"],
+    )
     yield _metric("checkpoint_round", "Rounds in the newest checkpoint.", status.checkpoint_round)
-    text = "Duration of the closed rounds by phase."
-    yield _metric("round_seconds_total", text, status.phases, "phase")
-    text = "Bytes of all devices by layer; up is from device to server."
-    yield _metric("bytes_total", text, status.bytes, "direction", "layer")
-    yield _metric("faults_total", "Faults by kind.", status.faults, "kind")
+    yield _metric(
+        "round_seconds_total",
+        "Duration of the closed rounds by phase.",
+        status.phases,
+        labels=["phase"],
+    )
+    yield _metric(
+        "bytes_total",
+        "Bytes of all devices by layer; up is from device to server.",
+        status.bytes,
+        labels=["direction", "layer"],
+    )
+    yield _metric("faults_total", "Faults by kind.", status.faults, labels=["kind"])
     yield _metric("audits_total", "Updates recomputed by audits.", status.audited or None)
-    name = "certificate_expiration_timestamp_seconds"
-    text = "Expiry time of a certificate, in Unix time."
-    yield _metric(name, text, status.certificates, "certificate")
-    late = sum(device.late for device in status.devices)
-    states = {"expected": len(status.devices), "connected": status.connected, "late": late}
-    yield _metric("devices", "Devices by state.", states, "state")
+    yield _metric(
+        "certificate_expiration_timestamp_seconds",
+        "Expiry time of a certificate, in Unix time.",
+        status.certificates,
+        labels=["certificate"],
+    )
 
-    def by_device(name: str, text: str, of: Callable[[DeviceStatus], Any], *labels: str) -> Metric:
-        values = {each.device: of(each) for each in status.devices}
-        return _metric(name, text, values, "device", *labels)
+    late_devices = [device for device in status.devices if device.late]
+    states = {
+        "expected": len(status.devices),
+        "connected": status.connected,
+        "late": len(late_devices),
+    }
+    yield _metric("devices", "Devices by state.", states, labels=["state"])
+
+
+def _device_metrics(status: RunStatus) -> Iterator[Metric]:
+    def by_device(value_of: Callable[[DeviceStatus], Any]) -> dict[int, Any]:
+        return {device.device: value_of(device) for device in status.devices}
 
     def message_bytes(device: DeviceStatus) -> dict[str, int]:
         return {direction: counts.get("message", 0) for direction, counts in device.bytes.items()}
 
-    def claimed(device: DeviceStatus) -> dict[str, float]:
+    def claimed_metrics(device: DeviceStatus) -> dict[str, float]:
         """Only the combined metrics; otherwise one device could add series forever."""
-        metrics = device.claimed.get("metrics", {}).items()
-        return {k: x for k, x in metrics if status.metrics.get(SITE_PREFIX + k) is not None}
+        return {
+            name: value
+            for name, value in device.claimed.get("metrics", {}).items()
+            if status.metrics.get(SITE_PREFIX + name) is not None
+        }
 
-    text = "Message bytes of one device, without those that the devices of a process share."
-    yield by_device("device_bytes_total", text, message_bytes, "direction")
-    text = "1 for a device that an audit has excluded."
-    yield by_device("caught", text, lambda each: {each.caught: 1} if each.caught else {}, "reason")
-    text = "Rounds in which a device's reply was accepted."
-    yield by_device("participation_total", text, lambda each: each.accepted)
-    text = "Steps that used a device's update."
-    yield by_device("counted_total", text, lambda each: each.counted_rounds)
-    text = "Age of a device's cached update."
-    yield by_device("staleness_rounds", text, lambda each: each.staleness)
-    text = "Number of training samples, as reported by the device."
-    yield by_device("claimed_samples", text, lambda each: each.claimed.get("samples"))
-    text = "Latest value of a metric, as reported by the device."
-    yield by_device("claimed_metric", text, claimed, "name")
+    yield _metric(
+        "device_bytes_total",
+        "Message bytes of one device, without those that the devices of a process share.",
+        by_device(message_bytes),
+        labels=["device", "direction"],
+    )
+    yield _metric(
+        "caught",
+        "1 for a device that an audit has excluded.",
+        {device.device: {device.caught: 1} for device in status.devices if device.caught},
+        labels=["device", "reason"],
+    )
+    yield _metric(
+        "participation_total",
+        "Rounds in which a device's reply was accepted.",
+        by_device(lambda device: device.accepted),
+        labels=["device"],
+    )
+    yield _metric(
+        "counted_total",
+        "Steps that used a device's update.",
+        by_device(lambda device: device.counted_rounds),
+        labels=["device"],
+    )
+    yield _metric(
+        "staleness_rounds",
+        "Age of a device's cached update.",
+        by_device(lambda device: device.staleness),
+        labels=["device"],
+    )
+    yield _metric(
+        "claimed_samples",
+        "Number of training samples, as reported by the device.",
+        by_device(lambda device: device.claimed.get("samples")),
+        labels=["device"],
+    )
+    yield _metric(
+        "claimed_metric",
+        "Latest value of a metric, as reported by the device.",
+        by_device(claimed_metrics),
+        labels=["device", "name"],
+    )
 
 
-def _metric(name: str, text: str, values: Any, *labels: str) -> Metric:
+def _metric(name: str, text: str, values: Any, labels: Sequence[str] = ()) -> Metric:
     """A counter if the name ends with _total, otherwise a gauge.
 
     `values` has one level of mappings for each label. A value of None is left out.
     """
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     family = kind(f"comlad_{name}", text, labels=labels)
-    samples: list[tuple[list[str], Any]] = [([], values)]
-    for _ in labels:
-        samples = [([*keys, str(k)], x) for keys, nested in samples for k, x in nested.items()]
-    for keys, value in samples:
+    for label_values, value in _flatten(values, depth=len(labels)):
         if value is not None:
-            family.add_metric(keys, value)
+            family.add_metric(label_values, value)
     return family
+
+
+def _flatten(values: Any, depth: int) -> Iterator[tuple[list[str], Any]]:
+    """Yield each leaf of `depth` levels of mappings, with the keys that lead to it."""
+    if depth == 0:
+        yield [], values
+        return
+    for key, nested in values.items():
+        for inner_keys, value in _flatten(nested, depth - 1):
+            yield [str(key), *inner_keys], value

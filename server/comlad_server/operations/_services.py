@@ -57,28 +57,33 @@ class Operations:
         self._health = HealthService()
         self._dashboard = dashboard
         self._is_healthy = False  # whether devices can connect
-        self._metrics: str | None = None  # the address
+        self._metrics_address: str | None = None
         self._tables: asyncio.Task[None] | None = None
         self.observe = fan_out([tracker.observe, *observers, self._observe_end])
 
     async def start(self, server: grpc.aio.Server, address: str) -> None:
+        """Start the gRPC server, and announce its address."""
         await server.start()
         self._is_healthy = True
         self.observe({"event": "listening", "address": address})
-        if self._metrics is not None:
-            self.observe({"event": "metrics", "address": self._metrics})
+        if self._metrics_address is not None:
+            self.observe({"event": "metrics", "address": self._metrics_address})
 
     @asynccontextmanager
     async def serving(self, server: grpc.aio.Server) -> AsyncIterator[None]:
         """Run the services. The gRPC server must start inside the block and stop after it."""
         async with AsyncExitStack() as stack:
-            if (address := self._options.metrics) is not None:
-                served = serve_metrics(address, self._tracker, lambda: self._is_healthy)
-                self._metrics = stack.enter_context(served)
+            if self._options.metrics is not None:
+                served = serve_metrics(
+                    self._options.metrics, self._tracker, is_healthy=lambda: self._is_healthy
+                )
+                self._metrics_address = stack.enter_context(served)
+
             self._watch.add_to(server)
             self._health.add_to(server)
             stack.callback(self._health.end)
             stack.push_async_callback(self.end)
+
             if self._options.table_s is not None:
                 self._tables = asyncio.create_task(self._log_tables(self._options.table_s))
             monitor = asyncio.create_task(self._peers.monitor(self.observe))
@@ -87,17 +92,23 @@ class Operations:
 
     @asynccontextmanager
     async def serving_dashboard(self) -> AsyncIterator[None]:
-        if (dashboard := self._dashboard) is None:
+        """Run the dashboard, if there is one, while the block runs."""
+        dashboard = self._dashboard
+        if dashboard is None:
             yield
             return
-        status = self._tracker.status
-        directory = self._options.out
-        dashboard.start(directory, None, lambda: status().to_json(), lambda: self._is_healthy)
+
+        dashboard.start(
+            run=self._options.out,
+            status=lambda: self._tracker.status().to_json(),
+            is_healthy=lambda: self._is_healthy,
+        )
         self.observe({"event": "dashboard", "url": dashboard.url})
         try:
             yield
         finally:
-            await asyncio.to_thread(dashboard.end, at_once=status().state is RunState.STOPPED)
+            is_stopped = self._tracker.status().state is RunState.STOPPED
+            await asyncio.to_thread(dashboard.end, at_once=is_stopped)
 
     async def end(self) -> None:
         """Tell watchers how the run ended, and stop logging tables; metrics remain available."""
@@ -132,7 +143,8 @@ class WatchService:
         self._peers = peers
         self._watchers: set[asyncio.Task[Any]] = set()
         self._run_is_over = asyncio.Event()
-        self._encoded = -1, b""  # the change count, and the status at that count
+        self._encoded = b""  # the latest serialized status
+        self._encoded_changes = -1  # the tracker's change count for that status
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Responses are already serialized."""
@@ -161,28 +173,33 @@ class WatchService:
         if len(self._watchers) >= _MAX_WATCHERS:
             reason = f"too many watchers: the limit is {_MAX_WATCHERS}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
+
         task = asyncio.current_task()
         assert task is not None  # gRPC runs each call in one
         self._watchers.add(task)
         task.add_done_callback(self._watchers.discard)
-        sent = -1
+
+        sent_changes = -1
         while True:
             is_last = self._run_is_over.is_set()
-            if is_last or self._tracker.changes != sent:
-                sent, status = self._encode()
-                await context.write(status)
+            if is_last or self._tracker.changes != sent_changes:
+                self._update_encoded()
+                sent_changes = self._encoded_changes
+                await context.write(self._encoded)
             if is_last:
                 return
-            intervals = max(len(self._encoded[1]) / _LARGE_STATUS_BYTES, 1)
+
+            intervals = max(len(self._encoded) / _LARGE_STATUS_BYTES, 1)
             with suppress(TimeoutError):
                 async with asyncio.timeout(intervals * _INTERVAL_S):
                     await self._run_is_over.wait()
 
-    def _encode(self) -> tuple[int, bytes]:
-        if self._encoded[0] != (changes := self._tracker.changes):
+    def _update_encoded(self) -> None:
+        changes = self._tracker.changes
+        if changes != self._encoded_changes:
             text = json.dumps(self._tracker.status().to_json())
-            self._encoded = changes, pb.WatchResponse(json=text).SerializeToString()
-        return self._encoded
+            self._encoded = pb.WatchResponse(json=text).SerializeToString()
+            self._encoded_changes = changes
 
 
 class HealthService(health_pb2_grpc.HealthServicer):

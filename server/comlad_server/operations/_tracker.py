@@ -4,7 +4,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from comlad.experiment import Experiment
@@ -14,6 +14,11 @@ from comlad_server.checkpoints import Checkpoint
 
 # The approximate window over which the speed is measured.
 _SPEED_WINDOW_S = 10
+
+
+class _SpeedSample(NamedTuple):
+    time_s: float
+    closed_rounds: int
 
 
 class StatusTracker:
@@ -32,6 +37,7 @@ class StatusTracker:
         self._rounds = experiment.rounds
         self._state = RunState.WAITING
         self._reason = ""
+
         # Separate from the session's totals, which change without holding the lock.
         self._totals = Totals(experiment.devices.count)
         self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
@@ -40,9 +46,10 @@ class StatusTracker:
             self._faults["stranger"] = resumed.totals.get("strangers", 0)
         self._checkpoint: int | None = None
         self._certificates: Mapping[str, float] = {}
-        # Time and number of closed rounds, at most once a second.
-        self._marks: deque[tuple[float, int]] = deque(maxlen=_SPEED_WINDOW_S)
+
+        self._samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)  # at most one a second
         self._ended_s: float | None = None
+
         self._connected: set[int] = set()
         self._late: set[int] = set()
         self._peers: dict[int, str] = {}
@@ -68,7 +75,7 @@ class StatusTracker:
             status = RunStatus.of(self._totals, self._name, self._rounds, self._state, self._reason)
             return status._replace(
                 faults={**status.faults, **self._faults},
-                devices=tuple(map(self._with_connection, status.devices)),
+                devices=tuple(self._with_connection(device) for device in status.devices),
                 rounds_per_second=self._speed(),
                 checkpoint_round=self._checkpoint,
                 certificates=self._certificates,
@@ -79,9 +86,11 @@ class StatusTracker:
             case "started" | "round":
                 if "record" in event:
                     self._totals.add(event["record"])
-                self._state, self._reason, now = RunState.TRAINING, "", self._clock()
-                if not self._marks or now - self._marks[-1][0] >= 1:
-                    self._marks.append((now, self._totals.rounds))
+                self._state = RunState.TRAINING
+                self._reason = ""
+                now = self._clock()
+                if not self._samples or now - self._samples[-1].time_s >= 1:
+                    self._samples.append(_SpeedSample(now, self._totals.rounds))
             case "unfinished":  # rounds without a record
                 self._totals.add_bytes(event["traffic"])
             case "repeated":
@@ -95,9 +104,12 @@ class StatusTracker:
                 self._reason = f"waiting for {format_devices(event['devices'])}"
             case "stopped":
                 self._state = RunState.STOPPED if event["resumable"] else RunState.FAILED
-                self._reason, self._ended_s = event["reason"], self._clock()
+                self._reason = event["reason"]
+                self._ended_s = self._clock()
             case "finished":
-                self._state, self._reason, self._ended_s = RunState.FINISHED, "", self._clock()
+                self._state = RunState.FINISHED
+                self._reason = ""
+                self._ended_s = self._clock()
 
     def _update_devices(self, event: Event) -> None:
         devices = event.get("devices", ())
@@ -126,6 +138,9 @@ class StatusTracker:
         )
 
     def _speed(self) -> float | None:
+        """Rounds per second since the oldest sample; None if no time has passed."""
         now = self._clock() if self._ended_s is None else self._ended_s
-        since, closed = self._marks[0] if self._marks else (now, 0)
-        return (self._totals.rounds - closed) / (now - since) if now > since else None
+        if not self._samples or now <= self._samples[0].time_s:
+            return None
+        oldest = self._samples[0]
+        return (self._totals.rounds - oldest.closed_rounds) / (now - oldest.time_s)
