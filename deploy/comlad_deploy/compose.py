@@ -14,6 +14,7 @@ _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network su
 
 
 def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
+    """Write the Compose file to `out`, or print it if `out` is None."""
     if out is None:
         print(compose_file(devices, own_data), end="")
     else:
@@ -23,6 +24,8 @@ def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
 def compose_file(count: int, own_data: bool = False) -> str:
     """Render compose.yaml for `count` devices; `own_data` gives each one a private data volume."""
     require(1 <= count <= _MAX_DEVICES, "--devices", count, f"must be from 1 to {_MAX_DEVICES}")
-    owners = ["server", *(f"device-{device}" for device in range(count))] if own_data else []
+    owners = []
+    if own_data:
+        owners = ["server", *(f"device-{device}" for device in range(count))]
     template = JINJA.get_template("compose.yaml")
     return template.render(count=count, own_data=own_data, data_owners=owners)

@@ -31,6 +31,8 @@ _VOLUME = "/data"  # the mount point of the data volume in the templates
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
+    """An experiment and the options of `comlad kubernetes`; raises ConfigError if they conflict."""
+
     experiment: Experiment
     namespace: str = "comlad"
     image: str | None = None
@@ -41,9 +43,11 @@ class Deployment:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
         hint = "use at most 63 lowercase letters, digits and inner hyphens"
         require(is_name, "--namespace", self.namespace, "must be a valid Kubernetes name", hint)
+
         self.experiment.check_compatibility("kubernetes")
         if self.experiment.network is not None:
             logger.warning("the manifests omit [network]; use comlad run to emulate its links")
+
         has_script = self.experiment.uses_scripts
         needs_data = is_on_devices(self.experiment.problem)
         if has_script and self.experiment.devices.command is None:
@@ -71,7 +75,10 @@ def write_kubernetes(
     out: Path,
     **options: Any,
 ) -> str:
-    sized = sized_experiment(experiment, devices, byzantine, assignments)
+    """Run `comlad kubernetes`; `options` are the other fields of `Deployment`."""
+    sized = sized_experiment(
+        experiment, count=devices, byzantine=byzantine, assignments=assignments
+    )
     return write_manifests(Deployment(sized, **options), out)
 
 
@@ -87,10 +94,14 @@ def sized_experiment(
     if count is not None:
         sizes.append(f"devices.count={count}")
         match read_toml(file).get("devices"):
-            case {"count": int(before), "quorum": int(quorum), **rest} if "per_round" not in rest:
-                sizes.append(f"devices.quorum={max(1, quorum * count // max(1, before))}")
+            case {"count": int(old_count), "quorum": int(quorum), **rest} if (
+                "per_round" not in rest
+            ):
+                scaled_quorum = max(1, quorum * count // max(1, old_count))
+                sizes.append(f"devices.quorum={scaled_quorum}")
     if byzantine is not None:
         sizes.append(f"devices.byzantine={byzantine}")
+
     experiment = read_experiment_file(file, [*sizes, *assignments])
     count = experiment.devices.count
     hint = "a Kubernetes Secret cannot hold more keys"
@@ -102,28 +113,49 @@ def write_manifests(deployment: Deployment, out: Path) -> str:
     """Write the manifests and the experiment's files; return the commands that start the run."""
     experiment = deployment.experiment
     files = _PodFiles(experiment, deployment.files)
-    groups = process_groups(experiment.devices, experiment.seed, per_process=1)
-    honest, byzantine = ([device for (device,) in each] for each in groups)
-    entry = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
-    values = {
+    honest_groups, byzantine_groups = process_groups(
+        experiment.devices, experiment.seed, per_process=1
+    )
+    honest = [ids[0] for ids in honest_groups]
+    byzantine = [ids[0] for ids in byzantine_groups]
+
+    values = _template_values(deployment, files, honest=honest, byzantine=byzantine)
+    for name in os.listdir(TEMPLATES / "kubernetes"):
+        template = JINJA.get_template(f"kubernetes/{name}")
+        write_generated_file(out / name, template.render(values))
+    for name, contents in files.copied.items():
+        write_generated_file(out / "files" / name, contents)
+    return _describe(deployment, files, byzantine=byzantine, out=out)
+
+
+def _template_values(
+    deployment: Deployment, files: "_PodFiles", honest: list[int], byzantine: list[int]
+) -> dict[str, Any]:
+    experiment = deployment.experiment
+    jobs = {}
+    if honest:
+        jobs["devices"] = honest
+    if byzantine:
+        jobs["byzantine"] = byzantine
+
+    # The pod's shell expands ${device}; the rest of the path is quoted.
+    entry_parts = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
+    own_entry = "${device}".join(shlex.quote(part) for part in entry_parts)
+
+    return {
         "namespace": deployment.namespace,
         "image": deployment.image or f"comlad:{version('comlad')}",
         "files": [f"files/{name}" for name in sorted(files.copied)],
         "code": [f"files/{name}" for name in sorted(files.code)],
-        "jobs": {name: ids for name, ids in (("devices", honest), ("byzantine", byzantine)) if ids},
+        "jobs": jobs,
         "on_volume": sorted(files.on_volume),
         "script": files.command,
         "data": deployment.data,
-        "own_entry": "${device}".join(map(shlex.quote, entry)),
+        "own_entry": own_entry,
         "has_privacy": experiment.privacy is not None,
         # Importing PyTorch alone takes 216 MiB.
         "uses_torch": isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts,
     }
-    for name in os.listdir(TEMPLATES / "kubernetes"):
-        write_generated_file(out / name, JINJA.get_template(f"kubernetes/{name}").render(values))
-    for name, contents in files.copied.items():
-        write_generated_file(out / "files" / name, contents)
-    return _describe(deployment, files, byzantine, out)
 
 
 class _PodFiles:
@@ -132,26 +164,31 @@ class _PodFiles:
     def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
         self.copied: dict[str, bytes] = {}  # the ConfigMap, by file name
         self.on_volume: set[str] = set()  # relative to `_VOLUME`
+
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
+
         self.command = list(experiment.devices.command or ())  # of the training script
         added = [self._copy(path) for path in extra]
         for position, word in enumerate(self.command):
             path = Path(experiment.devices.directory or "", word)
             if not os.path.isabs(word) and os.path.isfile(path):  # otherwise it is in the image
                 self.command[position] = self._copy(path)
-        of_script = {*added, *self.command} if self.command else set()
+
+        script_files = {*added, *self.command} if self.command else set()
         # The files that honest devices get.
-        self.code = {x for x in self.copied if x.endswith(".py") or f"./{x}" in of_script}
+        self.code = {
+            name for name in self.copied if name.endswith(".py") or f"./{name}" in script_files
+        }
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
         match value:
             case dict():
-                return {key: self._relocated(each) for key, each in value.items()}
+                return {key: self._relocated(item) for key, item in value.items()}
             case list():  # strings in a list are column or class names, not paths
-                return [self._relocated(each) if isinstance(each, dict) else each for each in value]
+                return [self._relocated(item) if isinstance(item, dict) else item for item in value]
             case str() if value.startswith("/") and is_reference(value):
                 path, _, name = value.rpartition(":")
                 return f"{self._copy(Path(path))}:{name}"
@@ -166,6 +203,7 @@ class _PodFiles:
         if not re.fullmatch(r"[\w.-]+", path.name, re.ASCII):
             message = f"rename {path}: names in a ConfigMap allow only A-Z, a-z, 0-9, ., - and _"
             raise ConfigError(message)
+
         used = sum(len(data) for name, data in self.copied.items() if name != path.name)
         try:
             if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
@@ -175,6 +213,7 @@ class _PodFiles:
             contents = path.read_bytes()
         except OSError as error:
             raise unreadable(path, error) from error
+
         if self.copied.setdefault(path.name, contents) != contents:
             message = f"rename {path}: the experiment already has a different file with that name"
             raise ConfigError(message, code="conflict")
@@ -191,6 +230,13 @@ def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int]
         f"  kubectl apply -f {directory}/namespace.yaml",
         f"  sh {directory}/secrets.sh keys | kubectl apply --server-side -f -",
     ]
-    if needed := ", ".join(filter(None, [*sorted(files.on_volume), deployment.data_entry])):
-        lines.append(f"  kubectl apply -f {directory}/data.yaml  # then upload {needed}")
-    return "\n".join([*lines, f"  kubectl apply --server-side -k {directory}"])
+
+    uploads = sorted(files.on_volume)
+    if deployment.data_entry:
+        uploads.append(deployment.data_entry)
+    if uploads:
+        lines.append(
+            f"  kubectl apply -f {directory}/data.yaml  # then upload {', '.join(uploads)}"
+        )
+    lines.append(f"  kubectl apply --server-side -k {directory}")
+    return "\n".join(lines)

@@ -54,9 +54,11 @@ def check_requirements() -> None:
     for program, package in _PACKAGES.items():
         if not _find(program):
             raise _unavailable(f"the program {program} is missing; install the package {package}")
+
     probe = [*_unshare(), _find("ip"), "link", "add", "type", "veth"]
-    if (done := subprocess.run(probe, capture_output=True, check=False)).returncode:
-        raise _unavailable(f"{_one_line(done.stderr)}; {_fix(done.stderr)}")
+    result = subprocess.run(probe, capture_output=True, check=False)
+    if result.returncode != 0:
+        raise _unavailable(f"{_one_line(result.stderr)}; {_suggest_fix(result.stderr)}")
 
 
 @contextmanager
@@ -95,17 +97,20 @@ def run_ip(holder: int, lines: list[str]) -> None:
     """Run a batch of `ip` commands in a namespace."""
     command = command_in(holder, [_find("ip"), "-batch", "-"])
     text = "\n".join(lines).encode()
-    if (done := subprocess.run(command, input=text, capture_output=True, check=False)).returncode:
-        raise _unavailable(f"ip failed ({_one_line(done.stderr)})")
+    result = subprocess.run(command, input=text, capture_output=True, check=False)
+    if result.returncode != 0:
+        raise _unavailable(f"ip failed ({_one_line(result.stderr)})")
 
 
 def _unshare() -> list[str]:
-    return [_find("unshare"), *([] if _is_privileged() else ["--map-root-user"]), "--net"]
+    user = [] if _is_privileged() else ["--map-root-user"]
+    return [_find("unshare"), *user, "--net"]
 
 
 def _is_privileged() -> bool:
     status = Path("/proc/self/status").read_text("ascii", "replace")
-    return int(status.partition("CapEff:")[2].split()[0], 16) & _CAPABILITIES == _CAPABILITIES
+    effective_hex = status.partition("CapEff:")[2].split()[0]
+    return int(effective_hex, 16) & _CAPABILITIES == _CAPABILITIES
 
 
 def _find(program: str) -> str:
@@ -113,12 +118,13 @@ def _find(program: str) -> str:
     return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") or ""
 
 
-def _fix(stderr: bytes) -> str:
+def _suggest_fix(stderr: bytes) -> str:
     if b"Unknown device type" in stderr:
         return "load the kernel module with sudo modprobe veth"
     for name, (bad, good) in _RESTRICTIONS.items():
+        file = _SYSCTLS / name.replace(".", "/")
         with suppress(OSError):
-            if (_SYSCTLS / name.replace(".", "/")).read_text("ascii").strip() == bad:
+            if file.read_text("ascii").strip() == bad:
                 return f"allow user namespaces with sudo sysctl -w {name}={good}, or run as root"
     return (
         "this system forbids user namespaces; run as root or, in Docker, start the container with "

@@ -1,18 +1,20 @@
-"""The processes engine: run the server and the devices as processes on this machine."""
+"""The processes engine: run the server and the devices as processes on this machine.
+
+This module decides which programs run, and which of their failures end the run. `_subprocesses.py`
+starts, follows and stops a single process.
+"""
 
 import asyncio
 import errno
 import json
 import logging
-import os
-import re
 import shutil
 import signal
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
-from itertools import islice
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import chain, islice
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
@@ -25,18 +27,16 @@ from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.rounds import Devices, process_groups
 from comlad.runs import RunReader, made_no_step
+from comlad_deploy import _subprocesses
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
-from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
+from comlad_device import SCRIPT_FAILED
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
-from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
 
-_GRACE_S = 10.0  # between SIGTERM and SIGKILL
 _LAST_EXIT_S = 3.0  # the wait for devices after the server has exited, in case one has failed
-_PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 
 Watch = Callable[[dict[str, Any]], None]
 _Process = asyncio.subprocess.Process
@@ -68,21 +68,28 @@ async def run_processes(
     All processes are stopped when this coroutine returns or is cancelled; see `_Cluster.end`.
 
     Args:
+        directory: The output directory.
+        per_process: The number of devices that one process runs.
         watch: Called with each server event.
         network: Provides a link for each of the device processes (default: the links of the
             experiment's [network] table, or loopback if it has none).
+        server_options: Additional options of comlad-server.
         state: The directory in which devices save their optimizer state (default: not saved).
         keys: The directory of `comlad keys`; enables mutual TLS.
-        strict: As for `ScriptFailures`.
+        strict: End the run if a training script fails, even if enough devices remain.
+
+    Raises:
+        ProcessError: The server or a device process failed.
     """
     check_platform()
     experiment = prepared.experiment
-    devices = _device_commands(prepared, per_process, directory, state, keys)
+    devices = _device_commands(prepared, per_process, directory=directory, state=state, keys=keys)
     ids = [device.ids for device in devices]
     with ExitStack() as stack:
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
-        cluster = _Cluster(directory, watch, network, keys, ScriptFailures(experiment, strict))
+        failures = ScriptFailures(experiment, strict=strict)
+        cluster = _Cluster(directory, watch=watch, network=network, keys=keys, failures=failures)
         try:
             # If the server refuses to start, `directory` must remain unchanged.
             with TemporaryDirectory(prefix="comlad-") as scratch:
@@ -93,6 +100,7 @@ async def run_processes(
             await cluster.follow(experiment.rounds)
         finally:
             await cluster.end()
+
         summary = _read_summary(directory)
         if network is not None:
             records = islice(RunReader(directory).read(), cluster.first_round, None)
@@ -109,8 +117,8 @@ def check_platform() -> None:
 def device_processes(experiment: Experiment, per_process: int = 1) -> tuple[_Groups, _Groups]:
     """The device IDs of each honest process, and of each Byzantine process."""
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
-    if isinstance(experiment.attack, ExternalAttack):
-        byzantine = tuple((device,) for ids in byzantine for device in ids)
+    if isinstance(experiment.attack, ExternalAttack):  # its command runs once per device
+        byzantine = tuple((device,) for device in chain.from_iterable(byzantine))
     if experiment.network is None:
         return honest, byzantine
     return experiment.network.split(honest), experiment.network.split(byzantine)
@@ -124,17 +132,27 @@ class _DeviceCommand:
     script: Devices | None = None  # the table with the command, if the process runs a script
 
 
-@dataclass
 class _Cluster:
-    _directory: Path
-    _watch: Watch
-    _network: Emulator | None
-    _keys: Path | None
-    _failures: ScriptFailures
-    first_round: int = 0
-    _has_started: bool = False
-    _processes: list[_Process] = field(default_factory=list)  # the server, then the devices
-    _exits: dict[_DeviceCommand, asyncio.Task[str | None]] = field(default_factory=dict)
+    """The running server and device processes of one run."""
+
+    def __init__(
+        self,
+        directory: Path,
+        watch: Watch,
+        network: Emulator | None,
+        keys: Path | None,
+        failures: ScriptFailures,
+    ) -> None:
+        self._directory = directory
+        self._watch = watch
+        self._network = network
+        self._keys = keys
+        self._failures = failures
+        self.first_round = 0  # greater than 0 if the run was resumed
+        self._has_started = False
+        self._processes: list[_Process] = []  # the server, then the devices
+        # Each task ends when its process exits, with the reason if that must end the run.
+        self._exits: dict[_DeviceCommand, asyncio.Task[str | None]] = {}
 
     async def start_server(self, experiment: Path, options: Sequence[str]) -> str:
         """Start the server on a free port, and return the port."""
@@ -145,12 +163,18 @@ class _Cluster:
             command += ["--listen", "127.0.0.1:0"]
         else:  # the namespaces are private, so all link traffic is ours
             command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
-        self._processes.append(server := await _start(command, PIPE, None))
-        failure = _failure("the server", "comlad-server", server, has_script=False)
+
+        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables={})
+        self._processes.append(server)
+        failure = _subprocesses.wait_for_failure(
+            server, name="the server", program="comlad-server", has_script=False
+        )
         self._server_exit = asyncio.create_task(failure)
+
         assert server.stdout is not None
         self._events = (json.loads(line) async for line in server.stdout)
-        if (event := await anext(self._events, None)) is None:
+        event = await anext(self._events, None)
+        if event is None:
             await self._check_server()
             raise ProcessError("the server exited before the run started")
         self._watch(event)
@@ -158,23 +182,26 @@ class _Cluster:
 
     async def start_device(self, index: int, device: _DeviceCommand, port: str) -> None:
         host = "127.0.0.1" if self._network is None else self._network.server_host(index)
-        command = [*device.arguments, *([f"--server={host}:{port}"] if device.program else [])]
+        command = list(device.arguments)
+        if device.program:
+            command.append(f"--server={host}:{port}")
         if self._network is not None:
             command = self._network.on_device(index, command)
-        variables = {"COMLAD_SERVER": f"{host}:{port}", "no_grpc_proxy": host}  # it is local
-        variables["COMLAD_CACHE"] = "none"  # so that every run has the same setup bytes
-        if not device.program:
-            variables["COMLAD_DEVICE"] = write_ids(device.ids)
-            variables |= {} if self._keys is None else {"COMLAD_KEYS": str(self._keys)}
+
+        variables = self._device_variables(device, host, port)
         output = DEVNULL
         directory = None
         if device.script is not None:
-            command += ["--", *(device.script.command or ())]
+            command.append("--")
+            command += device.script.command or ()
             variables = script_environment(device.script, *device.ids) | variables
             output = STDERR
             directory = device.script.directory
+
         try:
-            process = await _start(command, output, directory, **variables)
+            process = await _subprocesses.start(
+                command, stdout=output, cwd=directory, variables=variables
+            )
         except OSError as error:
             if error.errno == errno.EMFILE:
                 reason = f"cannot start {_name(device.ids)}: too many open files"
@@ -183,6 +210,18 @@ class _Cluster:
             raise ConfigError(reason, key="attack.command", code="unavailable") from error
         self._processes.append(process)
         self._exits[device] = asyncio.create_task(self._device_failure(device, process))
+
+    def _device_variables(self, device: _DeviceCommand, host: str, port: str) -> dict[str, str]:
+        variables = {
+            "COMLAD_SERVER": f"{host}:{port}",
+            "no_grpc_proxy": host,  # it is local
+            "COMLAD_CACHE": "none",  # so that every run has the same setup bytes
+        }
+        if not device.program:  # an external command cannot be given our options
+            variables["COMLAD_DEVICE"] = write_ids(device.ids)
+            if self._keys is not None:
+                variables["COMLAD_KEYS"] = str(self._keys)
+        return variables
 
     async def follow(self, rounds: int) -> None:
         """Pass on the server's events until the run ends or a process fails."""
@@ -194,26 +233,29 @@ class _Cluster:
                 await asyncio.wait({events, failure}, timeout=1, return_when="FIRST_COMPLETED")
                 if self._network is not None:
                     self._network.check()
+
             # The server writes the summary before it closes the streams, which can make devices
             # fail. So once there is a summary, only the server's exit status counts.
-            if not events.done() and not summary.exists() and (reason := failure.result()):
-                raise ProcessError(reason)
+            if not events.done() and not summary.exists():
+                _raise_if_failed(failure.result())
             await events
             if summary.exists() and made_no_step(_read_summary(self._directory)):
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
+
             await self._wait_for_scripts()
             await asyncio.wait([failure], timeout=_LAST_EXIT_S)
-            if failure.done() and (reason := failure.result()):
-                raise ProcessError(reason)
+            if failure.done():
+                _raise_if_failed(failure.result())
         finally:
             events.cancel()
             failure.cancel()
 
     async def _wait_for_scripts(self) -> None:
         """Give the scripts that have confirmed the final model any time to save it."""
-        received = _read_summary(self._directory).get("final_model", {}).get("received", ())
+        summary = _read_summary(self._directory)
+        received = summary.get("final_model", {}).get("received", ())
         for device, process_exit in self._exits.items():
             if device.script and device.ids[0] in received:
                 await asyncio.wait([process_exit])
@@ -224,15 +266,18 @@ class _Cluster:
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""
         try:
-            await _end(self._processes[:1])
-            await _end(self._processes[1:])
+            await _subprocesses.stop(self._processes[:1])
+            await _subprocesses.stop(self._processes[1:])
         except asyncio.CancelledError:
-            await _end(self._processes, signal.SIGKILL)
+            await _subprocesses.stop(self._processes, first_signal=signal.SIGKILL)
             raise
 
     async def _check_server(self) -> None:
-        if (reason := await self._server_exit) is not None:
-            raise ProcessError(reason, max(self._processes[0].returncode or 1, 1))
+        reason = await self._server_exit
+        if reason is not None:
+            server = self._processes[0]
+            status = max(server.returncode or 1, 1)  # a signal gives a negative return code
+            raise ProcessError(reason, status)
 
     async def _pass_events(self, rounds: int) -> None:
         async for event in self._events:
@@ -255,22 +300,33 @@ class _Cluster:
 
     async def _first_failure(self) -> str | None:
         for process_exit in asyncio.as_completed(self._exits.values()):
-            if (reason := await process_exit) is not None:
+            reason = await process_exit
+            if reason is not None:
                 return reason
         return None
 
     async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
+        """Wait for a device process to exit, and return the reason if that must end the run."""
+        has_script = device.script is not None
         with ExitStack() as stack:
-            if has_script := bool(device.script):
-                stack.callback(asyncio.ensure_future(_end_orphans(process)).cancel)
-            reason = await _failure(_name(device.ids), device.program, process, has_script)
+            if has_script:
+                orphan_killer = asyncio.create_task(_subprocesses.kill_orphans(process))
+                stack.callback(orphan_killer.cancel)
+            reason = await _subprocesses.wait_for_failure(
+                process, name=_name(device.ids), program=device.program, has_script=has_script
+            )
         if reason is None and self._has_started:
             return None
+
         is_running = self._has_started and not (self._directory / "summary.json").exists()
         # A failed attack must end the run, which would otherwise appear to withstand it.
-        has_left = (status := process.returncode or 0) == SCRIPT_FAILED or status < 0
-        if reason and device.script and has_left and is_running:
-            return None if self._failures.tolerates(device.ids[0], reason) else reason
+        status = process.returncode or 0
+        has_script_left = has_script and (status == SCRIPT_FAILED or status < 0)
+        if reason and has_script_left and is_running:
+            if self._failures.tolerates(device.ids[0], reason):
+                return None
+            return reason
+
         # An excluded device is expected to exit. Check the files, since the event may arrive later.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
         if excluded.issuperset(device.ids):
@@ -278,94 +334,92 @@ class _Cluster:
         return reason or f"{_name(device.ids)} exited before the run started"
 
 
+def _raise_if_failed(reason: str | None) -> None:
+    if reason:
+        raise ProcessError(reason)
+
+
 def _name(ids: Sequence[int]) -> str:
-    return f"device{'s' if len(ids) > 1 else ''} {write_ids(ids)}"
+    noun = "devices" if len(ids) > 1 else "device"
+    return f"{noun} {write_ids(ids)}"
 
 
 def _read_summary(directory: Path) -> dict[str, Any]:
     return dict(json.loads((directory / "summary.json").read_text("utf-8")))
 
 
-async def _end_orphans(process: _Process) -> None:
-    """Kill the children that outlive a process, since they keep its stderr open."""
-    while process.returncode is None:  # `wait` would wait for the pipe too
-        await asyncio.sleep(1)
-    await asyncio.sleep(_GRACE_S)
-    _signal(process, signal.SIGKILL)
-
-
-async def _failure(name: str, program: str, process: _Process, has_script: bool) -> str | None:
-    """Wait for a process to exit, and return the reason if it failed.
-
-    Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
-    """
-    assert process.stderr is not None
-    last = ""
-    while not process.stderr.at_eof():
-        with suppress(ValueError):  # the line is longer than the stream's buffer
-            if line := (await process.stderr.readline()).decode(errors="replace").rstrip():
-                if last:
-                    print(last, file=sys.stderr)
-                last = line
-                if _PROGRESS_LINE.match(line):  # never the reason, so it need not be held back
-                    print(f"{name}: {line}", file=sys.stderr)
-                    last = ""
-                elif has_script and not line.startswith(f"{program}: "):  # the script's output
-                    print(line, file=sys.stderr)
-                    last = ""
-    if (status := await process.wait()) == 0:
-        if last:
-            print(last, file=sys.stderr)
-        return None
-    if status < 0:
-        names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
-        return f"{name} failed: killed by {names.get(-status, f'signal {-status}')}"
-    reason = last.removeprefix(f"{program}: ") or f"exit status {status}"
-    names_device = (program, status) == ("comlad-byzantine", ATTACK_FAILED)
-    return reason if names_device else f"{name} failed: {reason}"
-
-
 def _device_commands(
     prepared: Prepared, per_process: int, directory: Path, state: Path | None, keys: Path | None
 ) -> list[_DeviceCommand]:
+    """The commands of all device processes: first the honest ones, then the Byzantine ones."""
+    _check_can_run(prepared, per_process)
     experiment = prepared.experiment
-    devices = prepared.experiment.devices
-    require(per_process >= 1, "--per-process", per_process, "must be at least 1")
-    is_valid = per_process == 1 or not experiment.uses_scripts
-    hint = "each script is one device"
-    require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
-    experiment.check_compatibility("processes")
-    if (fleet := prepared.fleet) is not None:
-        fleet.network.check_emulated()
     honest, byzantine = device_processes(experiment, per_process)
-    options = [*_security(keys), *(f"--code={path}" for path in code_directories(experiment))]
+
+    options = _security(keys)
+    options += [f"--code={path}" for path in code_directories(experiment)]
     if experiment.local.optimizer is not None:
         options += ["--state", str(state or "none")]
     prepared.check_device_data()
     if prepared.device_source:
         options += ["--data", prepared.device_source]
 
-    def command(program: str, ids: tuple[int, ...], *more: str) -> _DeviceCommand:
-        module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
-        words = module_command(module, "--device", write_ids(ids), *options, *more)
-        if fleet is not None:
-            seconds, jitter = max(fleet.computers[i][:2] for i in ids)  # the slowest sets the pace
-            if seconds:
-                words += f"--step-seconds={seconds * fleet.gradients}", f"--step-jitter={jitter}"
-        return _DeviceCommand(ids, words, program, devices if devices.command else None)
-
     # All data is on this machine, so any privacy noise may be simulated.
-    flags = ["--simulate-privacy", *["--report"] * bool(prepared.reporting)]
-    commands = [command("comlad-device", ids, *flags) for ids in honest]
-    if not isinstance(attack := experiment.attack, ExternalAttack):
-        file = f"--experiment={directory.absolute() / 'experiment.toml'}"
-        return commands + [command("comlad-byzantine", ids, file) for ids in byzantine]
-    words = list(attack.command)
-    is_found = shutil.which(words[0]) is not None
-    require(is_found, "[attack] command", words, "must start with an executable program")
-    if fleet and any(fleet.computers[i].seconds for (i,) in byzantine):
+    honest_options = [*options, "--simulate-privacy"]
+    if prepared.reporting:
+        honest_options.append("--report")
+    commands = [_device_command(prepared, "comlad-device", ids, honest_options) for ids in honest]
+
+    if isinstance(experiment.attack, ExternalAttack):
+        return commands + _external_commands(prepared, experiment.attack, byzantine)
+    byzantine_options = [*options, f"--experiment={directory.absolute() / 'experiment.toml'}"]
+    for ids in byzantine:
+        commands.append(_device_command(prepared, "comlad-byzantine", ids, byzantine_options))
+    return commands
+
+
+def _check_can_run(prepared: Prepared, per_process: int) -> None:
+    experiment = prepared.experiment
+    require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    is_valid = per_process == 1 or not experiment.uses_scripts
+    hint = "each script is one device"
+    require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
+    experiment.check_compatibility("processes")
+    if prepared.fleet is not None:
+        prepared.fleet.network.check_emulated()
+
+
+def _device_command(
+    prepared: Prepared, program: str, ids: tuple[int, ...], options: Sequence[str]
+) -> _DeviceCommand:
+    module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
+    arguments = module_command(module, "--device", write_ids(ids), *options)
+
+    fleet = prepared.fleet
+    if fleet is not None:
+        computers = [fleet.computers[device] for device in ids]
+        # The slowest device of a process sets its pace.
+        slowest = max(computers, key=lambda computer: (computer.seconds, computer.jitter))
+        if slowest.seconds:
+            arguments.append(f"--step-seconds={slowest.seconds * fleet.gradients}")
+            arguments.append(f"--step-jitter={slowest.jitter}")
+
+    devices = prepared.experiment.devices
+    script = devices if devices.command else None
+    return _DeviceCommand(ids, arguments, program=program, script=script)
+
+
+def _external_commands(
+    prepared: Prepared, attack: ExternalAttack, byzantine: _Groups
+) -> list[_DeviceCommand]:
+    arguments = list(attack.command)
+    is_found = shutil.which(arguments[0]) is not None
+    require(is_found, "[attack] command", arguments, "must start with an executable program")
+
+    fleet = prepared.fleet
+    if fleet and any(fleet.computers[ids[0]].seconds for ids in byzantine):
         logger.warning("[network] compute_s does not slow down the [attack] command")
-    return commands + [_DeviceCommand(ids, words) for ids in byzantine]
+    return [_DeviceCommand(ids, arguments) for ids in byzantine]
 
 
 def _security(keys: Path | None) -> list[str]:
@@ -374,41 +428,16 @@ def _security(keys: Path | None) -> list[str]:
 
 def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[str]:
     """The command line of a server that prints its events as JSON, and exits after the run."""
-    files = "--experiment", str(experiment), "--out", str(out)
+    files = ["--experiment", str(experiment), "--out", str(out)]
     return module_command("comlad_server", "--json", "--stay=0", *files, *options)
 
 
 def module_command(module: str, *options: str) -> list[str]:
     """The command line of one of our programs. With -P, plug-ins resolve as in this process."""
-    level = "info" if logger.isEnabledFor(logging.INFO) else "error"
-    level = "debug" if logger.isEnabledFor(logging.DEBUG) else level
+    if logger.isEnabledFor(logging.DEBUG):
+        level = "debug"
+    elif logger.isEnabledFor(logging.INFO):
+        level = "info"
+    else:
+        level = "error"
     return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
-
-
-async def _start(command: list[str], stdout: int, cwd: str | None, **variables: str) -> _Process:
-    return await asyncio.create_subprocess_exec(
-        *command,
-        stdin=DEVNULL,
-        stdout=stdout,
-        stderr=PIPE,
-        cwd=cwd,
-        env=process_environment() | variables,
-        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
-    )
-
-
-async def _end(processes: list[_Process], first: signal.Signals = signal.SIGTERM) -> None:
-    """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
-    running = {asyncio.create_task(p.wait()): p for p in processes if p.returncode is None}
-    for process in running.values():
-        _signal(process, first)
-    if running:
-        _, late = await asyncio.wait(running, timeout=_GRACE_S)
-        for wait in late:
-            _signal(running[wait], signal.SIGKILL)
-        await asyncio.wait(running)
-
-
-def _signal(process: _Process, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):  # each process leads a process group
-        os.killpg(process.pid, number)

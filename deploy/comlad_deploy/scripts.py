@@ -44,20 +44,26 @@ class ScriptFailures:
     def __init__(self, experiment: Experiment, strict: bool) -> None:
         self._experiment = experiment
         self.is_strict = strict
-        self.devices: set[int] = set()
+        self.devices: set[int] = set()  # those whose script has failed
 
     def tolerates(self, device: int, reason: str) -> bool:
         """Record a failure; return True, with a warning, if the other devices suffice."""
         devices = self._experiment.devices
         is_new = device not in self.devices
         self.devices.add(device)
-        left = devices.count - len(self.devices)
-        f = devices.tolerated
-        if not (devices.max_staleness and devices.missing == "slow"):  # see `Roster`
-            f = max(f - len(self.devices), 0)
-        is_enough = left >= max(devices.required_replies, 2 * f + 1)
-        if self.is_strict or not is_enough or self._experiment.aggregator.shortfall(left, f):
+
+        remaining = devices.count - len(self.devices)
+        tolerated = devices.tolerated
+        counts_as_slow = devices.max_staleness and devices.missing == "slow"  # see `Roster`
+        if not counts_as_slow:
+            tolerated = max(tolerated - len(self.devices), 0)
+
+        required = max(devices.required_replies, 2 * tolerated + 1)
+        if self.is_strict or remaining < required:
             return False
+        if self._experiment.aggregator.shortfall(remaining, tolerated):
+            return False
+
         if is_new:
             logger.warning("%s; the run continues without this device", reason)
         return True
@@ -69,36 +75,46 @@ def running_scripts(
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
-    Raises ScriptError if a script fails before the first round or after the last; with `strict`,
-    also in between. `check_signals` is called while a script is awaited, and may end the run.
+    Args:
+        check_signals: Called while a script is awaited; it may raise an exception to end the run.
+        strict: End the run if a script fails, even if enough devices remain.
+
+    Raises:
+        ScriptError: A script failed before the first round or after the last; with `strict`, also
+            in between.
     """
     experiment = prepared.experiment
     stage = prepared.method.local
     if not isinstance(stage, ScriptUpdate):
         yield
         return
+
     prepared.check_device_data()
-    failures = ScriptFailures(experiment, strict)
-    scripts = list[_Script]()
+    failures = ScriptFailures(experiment, strict=strict)
+    scripts: list[_Script] = []
     with ExitStack() as stack:
         for device in range(experiment.devices.count):
-            scripts.append(_Script(prepared, device, failures, check_signals))
-            stack.callback(scripts[-1].stop, "the run has stopped")
+            script = _Script(prepared, device, failures, check_signals)
+            scripts.append(script)
+            stack.callback(script.stop, "the run has stopped")
+
         for device, script in enumerate(scripts):
-            with _naming(device):
+            with _device_in_error(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
                 script.welcome(stage, device, key, experiment.rounds)
         stage.scripts.update(enumerate(scripts))
+
         yield
+
         for device, script in enumerate(scripts):
-            with _naming(device):
+            with _device_in_error(device):
                 if script.has_final_model:  # the others are stopped
                     script.wait()
 
 
 @contextmanager
-def _naming(device: int) -> Iterator[None]:
+def _device_in_error(device: int) -> Iterator[None]:
     try:
         yield
     except ScriptError as error:
@@ -116,11 +132,15 @@ class _Script(ScriptProcess):
         self._device = device
         self._failures = failures
         devices = prepared.experiment.devices
-        variables = script_environment(devices, device)
-        streams = {"stdin": subprocess.DEVNULL, "stdout": STDERR}
-        # In a new session, Ctrl-C reaches only the engine, which saves its results first.
-        place = {"cwd": devices.directory, "start_new_session": True}
-        super().__init__(devices.command or (), variables, **streams, **place)
+        super().__init__(
+            devices.command or (),
+            script_environment(devices, device),
+            stdin=subprocess.DEVNULL,
+            stdout=STDERR,
+            cwd=devices.directory,
+            # In a new session, Ctrl-C reaches only the engine, which saves its results first.
+            start_new_session=True,
+        )
 
     def _still_waiting(self) -> None:
         self._check()

@@ -8,8 +8,8 @@ import pytest
 
 from comlad.network import Channel, Link, Outage
 from comlad.network._link import Rate
-from comlad_deploy.emulation import Counters, Measurements, summarize
-from comlad_deploy.emulation._measurements import ExchangeTimer
+from comlad_deploy.emulation import summarize
+from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
 from comlad_deploy.emulation._relay import _Queue
 
 UP = True

@@ -7,9 +7,11 @@
 
 Every process has its own network namespace. Each link consists of two veth pairs, between which a
 relay process delays and drops packets. This needs neither netem nor /dev/net/tun.
+
+Read `_emulator.py` first, then `_relay.py`.
 """
 
 from comlad_deploy.emulation._emulator import Emulator, emulate
-from comlad_deploy.emulation._measurements import Counters, Measurements, summarize
+from comlad_deploy.emulation._measurements import summarize
 
-__all__ = ["Counters", "Emulator", "Measurements", "emulate", "summarize"]
+__all__ = ["Emulator", "emulate", "summarize"]

@@ -15,7 +15,9 @@ from comlad.network import Network
 from comlad_deploy.emulation._measurements import Measurements
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace, run_ip
 
-_FIRST_ADDRESS, _MAX_LINKS = IPv4Address("10.77.0.0"), 2**14  # each link has a /30
+_FIRST_ADDRESS = IPv4Address("10.77.0.0")
+_ADDRESSES_PER_LINK = 4  # a /30 subnet: the server has its address 1, and the device its address 2
+_MAX_LINKS = 2**14
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +29,17 @@ class Emulator:
     _relay: Connection
 
     def on_server(self, command: list[str]) -> list[str]:
+        """Wrap a command so that it runs in the server's namespace."""
         # Without the variable, the server warns that it ignores [network].
         return command_in(self.server, ["env", "COMLAD_EMULATED=1", *command])
 
     def on_device(self, index: int, command: list[str]) -> list[str]:
+        """Wrap a command so that it runs in the namespace of a device process."""
         return command_in(self.devices[index], command)
 
     def server_host(self, index: int) -> str:
-        return str(_FIRST_ADDRESS + 4 * index + 1)
+        """The server's IP address on the link of a device process."""
+        return str(_subnet(index) + 1)
 
     def start_clock(self) -> None:
         """Start the outages, rewind the traces, and reset the timings but not the counters."""
@@ -45,6 +50,7 @@ class Emulator:
         self._call("set_cut", index, True)
 
     def restore(self, index: int) -> None:
+        """Undo `cut`."""
         self._call("set_cut", index, False)
 
     def measure(self) -> Measurements:
@@ -83,30 +89,43 @@ def emulate(
     Raises:
         ConfigError: A trace cannot be read, or this machine cannot emulate links.
     """
-    ids = [[each] for each in range(processes)] if isinstance(processes, int) else processes
+    if isinstance(processes, int):
+        processes = [[device] for device in range(processes)]
     limit = f"must be from 1 to {_MAX_LINKS}"
-    require(1 <= len(ids) <= _MAX_LINKS, "the number of device processes", len(ids), limit)
-    count = max(map(max, ids)) + 1
+    link_count = len(processes)
+    require(1 <= link_count <= _MAX_LINKS, "the number of device processes", link_count, limit)
+
+    count = max(max(process) for process in processes) + 1
     with error_context("[network]"):
-        network = network if isinstance(network, Network) else Network.from_table(network)
+        if not isinstance(network, Network):
+            network = Network.from_table(network)
         network.check(count)
-    is_split = len(network.split(ids)) == len(ids)
-    require(is_split, "processes", ids, "must not mix devices of different groups")
+    is_split = len(network.split(processes)) == len(processes)
+    require(is_split, "processes", processes, "must not mix devices of different groups")
     links = network.links(count)
     check_requirements()
+
     with ExitStack() as stack:
         middle = stack.enter_context(create_namespace())
         server = stack.enter_context(create_namespace(middle))
-        devices = [stack.enter_context(create_namespace(middle)) for _ in ids]
-        _connect(middle, server, devices, network.congestion, lock_congestion)
-        ours, theirs = Pipe()
-        with theirs:
-            relay = command_in(middle, [sys.executable, "-P", "-m", f"{__package__}._relay"])
-            process = subprocess.Popen(relay, stdin=theirs.fileno(), start_new_session=True)
-            stack.enter_context(process)
-        emulator = Emulator(server, tuple(devices), stack.enter_context(ours))
-        emulator._call([links[each[0]] for each in ids], network.server_link(), seed)
+        devices = [stack.enter_context(create_namespace(middle)) for _ in processes]
+        _connect(middle, server, devices, congestion=network.congestion, lock=lock_congestion)
+
+        control, relay_control = Pipe()
+        with relay_control:
+            command = command_in(middle, [sys.executable, "-P", "-m", f"{__package__}._relay"])
+            relay = subprocess.Popen(command, stdin=relay_control.fileno(), start_new_session=True)
+            stack.enter_context(relay)
+        stack.enter_context(control)
+
+        emulator = Emulator(server, tuple(devices), control)
+        process_links = [links[process[0]] for process in processes]
+        emulator._call(process_links, network.server_link(), seed)  # the arguments of `Relay`
         yield emulator
+
+
+def _subnet(index: int) -> IPv4Address:
+    return _FIRST_ADDRESS + _ADDRESSES_PER_LINK * index
 
 
 def _connect(
@@ -114,27 +133,37 @@ def _connect(
 ) -> None:
     """Connect the server's and each device's namespace to the relay's, which is in the middle."""
     pairs = []
-    hosts = {holder: ["link set lo up"] for holder in (server, *devices)}
-    routes: dict[int, list[str]] = {holder: [] for holder in hosts}
+    interfaces = {holder: ["link set lo up"] for holder in (server, *devices)}
+    routes: dict[int, list[str]] = {holder: [] for holder in interfaces}
+    algorithm = f"lock {congestion}" if lock else congestion
+
+    def add_veth(
+        holder: int, *, name: str, relay_port: str, subnet: IPv4Address, host: int
+    ) -> None:
+        pairs.append(f"link add {relay_port} up type veth peer name {name} netns {holder}")
+        interfaces[holder] += [
+            f"address add {subnet + host}/30 dev {name}",
+            # With one MAC address everywhere, no ARP is needed, which outages would disrupt.
+            f"link set {name} address 02:00:00:00:00:01 arp off",
+            # By default, a veth carries and counts packets of up to 64 kB.
+            f"link set {name} mtu 1500 gso_max_segs 1 up",
+        ]
+        # Unlike the sysctl, a route can select any algorithm in any namespace.
+        routes[holder].append(f"route replace {subnet}/30 dev {name} congctl {algorithm}")
+
     for index, device in enumerate(devices):
-        subnet = _FIRST_ADDRESS + 4 * index
-        ends = (f"server{index}", server, f"device{index}"), (f"device{index}", device, "eth0")
-        for offset, (port, holder, name) in enumerate(ends, 1):
-            pairs += [f"link add {port} up type veth peer name {name} netns {holder}"]
-            hosts[holder] += [
-                f"address add {subnet + offset}/30 dev {name}",
-                # With one MAC address everywhere, no ARP is needed, which outages would disrupt.
-                f"link set {name} address 02:00:00:00:00:01 arp off",
-                # By default, a veth carries and counts packets of up to 64 kB.
-                f"link set {name} mtu 1500 gso_max_segs 1 up",
-            ]
-            # Unlike the sysctl, a route can select any algorithm in any namespace.
-            route = f"route replace {subnet}/30 dev {name} congctl {'lock ' * lock}{congestion}"
-            routes[holder].append(route)
-    for holder, lines in {middle: pairs, **hosts}.items():
+        subnet = _subnet(index)
+        add_veth(server, name=f"device{index}", relay_port=f"server{index}", subnet=subnet, host=1)
+        add_veth(device, name="eth0", relay_port=f"device{index}", subnet=subnet, host=2)
+
+    run_ip(middle, pairs)
+    for holder, lines in interfaces.items():
         run_ip(holder, lines)
+
+    if not congestion:
+        return
     try:
-        for holder, lines in routes.items() if congestion else ():
+        for holder, lines in routes.items():
             run_ip(holder, lines)
     except ConfigError as error:
         key = "[network] congestion"

@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # the relay starts faster without numpy
 _HEADERS = struct.Struct("!2xH5xB14xI5xB")
 _TCP = 6
 _SYN = 0x02
+_SEQUENCE_NUMBERS = 2**32  # TCP sequence numbers wrap around
 # Smaller packets are acknowledgements, or HTTP/2 pings and window updates.
 _MIN_DATA_PACKET = 180
 _MIN_MESSAGE_BYTES = 256
@@ -60,38 +61,60 @@ class ExchangeTimer:
     """
 
     def __init__(self, link: Link) -> None:
-        self._delays = link.down.delay_s, link.up.delay_s  # indexed by `is_up`, like `_sequences`
-        self._sequences = [0, 0]
-        self._transfers: list[_Transfer] = []  # the current download, and its upload if any
-        self._totals = Counter[str]()
+        # Both are keyed by `is_up`.
+        self._delays_s = {False: link.down.delay_s, True: link.up.delay_s}
+        self._sequences = {False: 0, True: 0}  # of the newest data packet
+        self._download: _Transfer | None = None
+        self._upload: _Transfer | None = None  # the answer to that download
+        self._totals: Counter[str] = Counter()
 
     def reset(self, now: float) -> None:
         """Forget everything before `now`, when the first model may already be on its way."""
         self._totals.clear()
-        self._transfers = [_Transfer(now, busy_until=now)] if len(self._transfers) == 1 else []
+        if self._download is not None and self._upload is None:
+            self._download = _Transfer(now, busy_until=now)
+        else:
+            self._download = None
+        self._upload = None
 
     def sent(self, is_up: bool, time: float, headers: bytes) -> None:
+        """Observe a packet that enters the link; `headers` starts at its IP header."""
         if len(headers) < _HEADERS.size:
             return
         size, protocol, sequence, flags = _HEADERS.unpack_from(headers)
-        if protocol == _TCP and flags & _SYN:
+        if protocol != _TCP:
+            return
+
+        if flags & _SYN:
             self._sequences[is_up] = sequence
-        is_new = 0 < (sequence - self._sequences[is_up]) % 2**32 < 2**31
-        if protocol == _TCP and size >= _MIN_DATA_PACKET and is_new:
-            self._sequences[is_up] = sequence
-            if not is_up and len(self._transfers) == 2:
-                self._totals.update(self._current())
-                self._transfers = []
-            if len(self._transfers) == is_up:
-                self._transfers.append(_Transfer(time))
+        advance = (sequence - self._sequences[is_up]) % _SEQUENCE_NUMBERS
+        is_new = 0 < advance < _SEQUENCE_NUMBERS // 2  # otherwise it is a retransmission
+        if size < _MIN_DATA_PACKET or not is_new:
+            return
+        self._sequences[is_up] = sequence
+
+        if is_up:
+            if self._download is not None and self._upload is None:
+                self._upload = _Transfer(time)
+        elif self._download is None or self._upload is not None:  # the next exchange starts
+            self._totals.update(self._current())
+            self._download = _Transfer(time)
+            self._upload = None
 
     def delivered(self, is_up: bool, sent: float, due: float, now: float, size: int) -> None:
-        if size >= _MIN_DATA_PACKET and len(self._transfers) == is_up + 1:
-            transfer = self._transfers[-1]
-            left = due - self._delays[is_up]
-            transfer.busy_s += max(0.0, left - max(sent, transfer.busy_until))
-            transfer.end = now
-            transfer.busy_until = max(left, transfer.busy_until)
+        """Observe a packet of `size` bytes that was due to leave the link at `due`."""
+        if size < _MIN_DATA_PACKET:
+            return
+        if not is_up and self._upload is not None:  # the download is over
+            return
+        transfer = self._upload if is_up else self._download
+        if transfer is None:
+            return
+
+        departure = due - self._delays_s[is_up]
+        transfer.busy_s += max(0.0, departure - max(sent, transfer.busy_until))
+        transfer.end = now
+        transfer.busy_until = max(departure, transfer.busy_until)
 
     def means(self) -> dict[str, float]:
         """The mean seconds of each part of an exchange; empty if none is complete."""
@@ -101,10 +124,14 @@ class ExchangeTimer:
         return {part: seconds / count for part, seconds in totals.items()}
 
     def _current(self) -> dict[str, float]:
-        if len(self._transfers) < 2 or not all(each.end for each in self._transfers):
+        """The parts of the current exchange in seconds; empty until both transfers have arrived."""
+        down = self._download
+        up = self._upload
+        if down is None or up is None or not down.end or not up.end:
             return {}
-        (down, up), latency = self._transfers, sum(self._delays)
-        idle = sum(each.end - each.start - each.busy_s for each in self._transfers)
+
+        latency = sum(self._delays_s.values())
+        idle = sum(transfer.end - transfer.start - transfer.busy_s for transfer in (down, up))
         return {
             "exchanges": 1,
             "download": down.busy_s,
@@ -125,30 +152,33 @@ def summarize(
 
     `records` are the rounds that were measured, which excludes those before a resume.
     """
-    times = [(record.seconds, record.phases.get("close", 0.0)) for record in records]
-    total_s, server_s = (sum(each[column] for each in times) for column in (0, 1))
-    sent = min(layers["message"] for layers in summary["bytes"].values())
-    is_timed = sent >= _MIN_MESSAGE_BYTES * summary["accepted"]
-    links = [
-        {"devices": write_ids(ids), "up": asdict(up), "down": asdict(down)}
-        | ({"seconds": seconds} if seconds and is_timed else {})
-        for ids, up, down, seconds in zip(
-            processes, measured.up, measured.down, measured.seconds, strict=True
-        )
-    ]
+    round_seconds = []
+    close_seconds = []
+    for record in records:
+        round_seconds.append(record.seconds)
+        close_seconds.append(record.phases.get("close", 0.0))
+    rounds = len(round_seconds)
+    total_s = sum(round_seconds)
+
+    # Small messages cannot be told apart from acknowledgements.
+    message_bytes = min(layers["message"] for layers in summary["bytes"].values())
+    is_timed = message_bytes >= _MIN_MESSAGE_BYTES * summary["accepted"]
+    links = _link_entries(measured, processes, is_timed=is_timed)
     late_s = measured.late_s
     overruns = measured.overruns
     network: dict[str, Any] = {"links": links, "late_seconds": late_s, "overruns": overruns}
+
     added_s = late_s  # an upper bound on the time that the relay added to the rounds
-    if times and is_timed and any(measured.seconds):
+    if rounds and is_timed and any(measured.seconds):
         slowest = dict(max(measured.seconds, key=lambda parts: sum(parts.values())))
-        slowest["server"] = server_s / len(times)
-        rest = total_s / len(times) - sum(slowest.values())
-        network["round_seconds"] = slowest | {"other": max(0.0, rest)}
+        slowest["server"] = sum(close_seconds) / rounds
+        other_s = max(0.0, total_s / rounds - sum(slowest.values()))
+        network["round_seconds"] = slowest | {"other": other_s}
         # A late packet costs nothing while its link stays busy.
-        added_s = min(added_s, len(times) * (slowest["stalls"] + max(0.0, rest)))
+        added_s = min(added_s, rounds * (slowest["stalls"] + other_s))
+
     problems = []
-    if times and added_s > _MAX_LATE_SHARE * total_s:
+    if rounds and added_s > _MAX_LATE_SHARE * total_s:
         problems.append(f"delivered packets late for {late_s:.2g} s")
     if overruns:
         problems.append(f"lost {overruns:,} packets")
@@ -160,3 +190,16 @@ def summarize(
         "may be too long; use an idle machine, lower rates or fewer devices"
     )
     return {"network": network, "warnings": [*summary.get("warnings", ()), warning]}
+
+
+def _link_entries(
+    measured: Measurements, processes: Sequence[Sequence[int]], *, is_timed: bool
+) -> list[dict[str, Any]]:
+    entries = []
+    by_link = zip(processes, measured.up, measured.down, measured.seconds, strict=True)
+    for ids, up, down, seconds in by_link:
+        entry: dict[str, Any] = {"devices": write_ids(ids), "up": asdict(up), "down": asdict(down)}
+        if seconds and is_timed:
+            entry["seconds"] = seconds
+        entries.append(entry)
+    return entries

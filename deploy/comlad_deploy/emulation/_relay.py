@@ -32,6 +32,10 @@ _PACKET_STATISTICS = 6
 _PACKET_VNET_HDR = 15
 _TIMESPEC = struct.Struct("@ll")
 _IP_OFFSET = 10 + 14  # after the virtio and Ethernet headers
+_IP_AND_TCP_HEADER_BYTES = 40
+_MAX_FRAME_BYTES = 2048
+_ANCILLARY_BYTES = 64  # enough for the timestamp
+_MAX_WAIT_S = 60
 _BUFFER_BYTES = 2**24
 _READ_BATCH = 256  # packets from one socket, so that a busy link cannot starve the others
 # To save CPU time, packets are handled in batches: every 1% of the RTT, within these limits.
@@ -43,10 +47,12 @@ _TOLERANCE_OF_RTT = 0.05
 
 
 class _Queue:
+    """A drop-tail queue in front of a channel, followed by random loss and the channel's delay."""
+
     def __init__(self, channel: Channel, seed: str) -> None:
         self._channel = channel
         self._random = Random(seed).random
-        self._current = replace(channel, outages=())
+        self._current = replace(channel, outages=())  # outages begin with `start_clock`
         self._epoch = time.monotonic()
         self._waiting: deque[tuple[float, int]] = deque()  # departure and size
         self._bytes = 0
@@ -60,10 +66,13 @@ class _Queue:
         channel = self._current
         waiting = self._waiting
         while waiting and waiting[0][0] <= now:
-            self._bytes -= waiting.popleft()[1]
+            _, departed_size = waiting.popleft()
+            self._bytes -= departed_size
+
         is_down = channel.outages and channel.is_down(now - self._epoch)
         if is_down or self._bytes + size > channel.queue_bytes:
             return None
+
         start = waiting[-1][0] if waiting else now
         departure = self._epoch + channel.departure(start - self._epoch, size)
         waiting.append((departure, size))
@@ -86,26 +95,50 @@ class _Path:
 
 
 class Relay:
+    """Forwards packets between the two interfaces of each link, delaying or dropping them."""
+
     def __init__(self, links: Sequence[Link], server: Link, seed: int) -> None:
         self._poller = select.epoll()  # first, because select() needs a descriptor below 1024
         # The queues of the server's link are shared. An unlimited one is skipped.
-        ingress, egress = ([_Queue(x, "")] * (x != Channel()) for x in (server.up, server.down))
-        self._links: list[tuple[_Path, _Path]] = []
+        ingress = [] if server.up == Channel() else [_Queue(server.up, seed="")]
+        egress = [] if server.down == Channel() else [_Queue(server.down, seed="")]
+
+        self._links: list[tuple[_Path, _Path]] = []  # the uplink and the downlink
+        self._paths: dict[int, _Path] = {}  # by the descriptor of their source
         for index, link in enumerate(links):
-            near = _open(f"server{index}")
-            far = _open(f"device{index}")
+            server_port = _open(f"server{index}")
+            device_port = _open(f"device{index}")
+            timer = ExchangeTimer(link)
             rtt_s = link.up.delay_s + link.down.delay_s
-            shared = ExchangeTimer(link), max(_TOLERANCE_S, _TOLERANCE_OF_RTT * rtt_s)
-            up = _Path(far, near, [_Queue(link.up, f"{seed} {index} up"), *ingress], True, *shared)
-            down_queues = [*egress, _Queue(link.down, f"{seed} {index} down")]
-            self._links.append((up, _Path(near, far, down_queues, False, *shared)))
-        self._paths = {path.source.fileno(): path for paths in self._links for path in paths}
-        # The time of a packet's next step, a tiebreaker, and the arguments of `_advance`.
+            tolerance_s = max(_TOLERANCE_S, _TOLERANCE_OF_RTT * rtt_s)
+            up = _Path(
+                source=device_port,
+                target=server_port,
+                queues=[_Queue(link.up, seed=f"{seed} {index} up"), *ingress],
+                is_up=True,
+                timer=timer,
+                tolerance_s=tolerance_s,
+            )
+            down = _Path(
+                source=server_port,
+                target=device_port,
+                queues=[*egress, _Queue(link.down, seed=f"{seed} {index} down")],
+                is_up=False,
+                timer=timer,
+                tolerance_s=tolerance_s,
+            )
+            self._links.append((up, down))
+            self._paths[device_port.fileno()] = up
+            self._paths[server_port.fileno()] = down
+
+        # A heap of the time of a packet's next step, a tiebreaker, and the other arguments of
+        # `_advance`. These are plain tuples because several are created for every packet.
         self._events: list[tuple[float, int, _Path, int, float, bytes]] = []
         shortest_s = min(link.up.delay_s + link.down.delay_s for link in links)
         self._tick_s = min(max(shortest_s / 100, _MIN_TICK_S), _MAX_TICK_S)
         self._order = itertools.count()
-        self._late_s = self._late_until = 0.0
+        self._late_s = 0.0
+        self._late_until = 0.0
         self._overruns = 0
 
     def run(self, control: Connection) -> None:
@@ -114,16 +147,21 @@ class Relay:
         poller = self._poller
         for descriptor in (*self._paths, control.fileno()):
             poller.register(descriptor, select.EPOLLIN)
+
         while True:
-            timeout = max(events[0][0] - time.monotonic(), 0) if events else 60
-            select.select([poller], [], [], min(timeout, 60))  # epoll rounds up to milliseconds
+            timeout = max(events[0][0] - time.monotonic(), 0) if events else _MAX_WAIT_S
+            # The timeout of epoll itself would be rounded up to milliseconds.
+            select.select([poller], [], [], min(timeout, _MAX_WAIT_S))
             now = time.monotonic()
+
             for descriptor, _ in poller.poll(0):
                 if descriptor in self._paths:
                     self._read(self._paths[descriptor])
                 else:
-                    name, *arguments = control.recv()
-                    control.send(getattr(self, name)(*arguments))
+                    method_name, *arguments = control.recv()
+                    method = getattr(self, method_name)
+                    control.send(method(*arguments))
+
             while events and events[0][0] <= now:
                 due, _, path, step, sent, frame = heapq.heappop(events)
                 self._advance(due, path, step, sent, frame)
@@ -144,7 +182,8 @@ class Relay:
     def measure(self) -> Measurements:
         for path in self._paths.values():  # reading the statistics resets them
             statistics = path.source.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
-            self._overruns += struct.unpack("II", statistics)[1]
+            _, dropped = struct.unpack("II", statistics)
+            self._overruns += dropped
         return Measurements(
             up=[up.counters for up, _ in self._links],
             down=[down.counters for _, down in self._links],
@@ -157,7 +196,8 @@ class Relay:
         offset = time.monotonic() - time.time()  # timestamps use the wall clock
         with suppress(OSError):  # no packet is left, or the interface is gone
             for _ in range(_READ_BATCH):
-                frame, ((_, _, stamp),), _, _ = path.source.recvmsg(2048, 64)
+                frame, ancillary, _, _ = path.source.recvmsg(_MAX_FRAME_BYTES, _ANCILLARY_BYTES)
+                _, _, stamp = ancillary[0]
                 seconds, nanoseconds = _TIMESPEC.unpack(stamp)
                 sent = seconds + offset + nanoseconds * 1e-9
                 heapq.heappush(self._events, (sent, next(self._order), path, 0, sent, frame))
@@ -169,14 +209,18 @@ class Relay:
         if step == 0:
             counters.sent_packets += 1
             counters.sent_bytes += size
-            path.timer.sent(path.is_up, sent, frame[_IP_OFFSET : _IP_OFFSET + 40])
+            headers = frame[_IP_OFFSET : _IP_OFFSET + _IP_AND_TCP_HEADER_BYTES]
+            path.timer.sent(path.is_up, sent, headers)
+
         if path.is_cut:
             counters.dropped_packets += 1
         elif step < len(path.queues):
-            if (at := path.queues[step].arrival(due, size)) is None:
+            arrival = path.queues[step].arrival(due, size)
+            if arrival is None:
                 counters.dropped_packets += 1
             else:
-                heapq.heappush(self._events, (at, next(self._order), path, step + 1, sent, frame))
+                event = (arrival, next(self._order), path, step + 1, sent, frame)
+                heapq.heappush(self._events, event)
         else:
             now = time.monotonic()
             try:
@@ -186,8 +230,9 @@ class Relay:
                 return
             counters.delivered_packets += 1
             counters.delivered_bytes += size
-            path.timer.delivered(path.is_up, sent, due, now, size)
-            if now > (late_from := due + path.tolerance_s):
+            path.timer.delivered(path.is_up, sent=sent, due=due, now=now, size=size)
+            late_from = due + path.tolerance_s
+            if now > late_from:
                 self._late_s += now - max(late_from, self._late_until)
                 self._late_until = now
 
@@ -210,10 +255,12 @@ def main() -> None:
         Path("/proc/self/autogroup").write_text("-10")  # this process has its own session
     import resource  # not at the top, because Windows imports this module too
 
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
     with Connection(0) as control, suppress(EOFError, ConnectionError):
-        relay = Relay(*control.recv())
+        links, server_link, seed = control.recv()
+        relay = Relay(links, server_link, seed)
         control.send(None)
         relay.run(control)
 

@@ -33,6 +33,7 @@ from comlad_server import certificates
 logger = logging.getLogger(__name__)
 
 _AUTHORITY_DAYS = 5 * 365
+_MAX_DEVICES = 10**5
 
 
 class IssuedKey(NamedTuple):
@@ -67,34 +68,46 @@ def make_keys(
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
     authority = open_authority(directory, now, days)
-    validity = timedelta(days=days)
     revoked = revocations(directory, now)
+    signed = [identity_of(certificate) for certificate in valid(_signed(directory), revoked)]
+
     keys = []
-    signed = [identity_of(each) for each in valid(_signed(directory), revoked)]
     for identity in identities:
-        if identity != WATCHER and any(map(identity.overlaps, signed)):
+        if identity != WATCHER and any(identity.overlaps(other) for other in signed):
             logger.warning("skipping %s: a host's own key is already signed", identity)
             continue
-        (own := directory / identity.directory).mkdir(mode=0o700, exist_ok=True)
-        write_key_file(own / "ca.pem", to_pem(authority.certificate))
-        if new := renew or _needs_key(own, revoked):
-            with suppress(ConfigError):  # there may be no valid certificate yet
-                old = to_pem(load_certificate(own / "cert.pem"))
-                with (directory / "replaced.pem").open("ab") as replaced:
-                    replaced.write(old)
+
+        member = directory / identity.directory
+        member.mkdir(mode=0o700, exist_ok=True)
+        write_key_file(member / "ca.pem", to_pem(authority.certificate))
+        is_new = renew or _needs_key(member, revoked)
+        if is_new:
+            _remember_replaced(directory, member / "cert.pem")
             key = _x509.new_key()
-            cert = _x509.issue_certificate(authority, key.public_key(), identity, now, validity)
-            write_key_file(own / "key.pem", to_pem(key), 0o600)
-            write_key_file(own / "cert.pem", to_pem(cert))
+            certificate = _x509.issue_certificate(
+                authority, key.public_key(), identity, now=now, validity=timedelta(days=days)
+            )
+            write_key_file(member / "key.pem", to_pem(key), 0o600)
+            write_key_file(member / "cert.pem", to_pem(certificate))
         else:
-            cert = certificates.check_keys(read_keys(own), identity)
-        keys.append(IssuedKey(identity, own, cert.not_valid_after_utc, new))
+            certificate = certificates.check_keys(read_keys(member), identity)
+        keys.append(
+            IssuedKey(identity, member, expires=certificate.not_valid_after_utc, new=is_new)
+        )
+
     _copy_to_server(directory / "crl.pem")
     return keys
 
 
+def _remember_replaced(directory: Path, certificate_file: Path) -> None:
+    with suppress(ConfigError):  # there may be no valid certificate yet
+        pem = to_pem(load_certificate(certificate_file))
+        with (directory / "replaced.pem").open("ab") as replaced:
+            replaced.write(pem)
+
+
 def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
-    require(1 <= devices <= 10**5, "--devices", devices, "must be from 1 to 100000")
+    require(1 <= devices <= _MAX_DEVICES, "--devices", devices, f"must be from 1 to {_MAX_DEVICES}")
     ungrouped = set(range(devices))
     hosts: list[tuple[int, ...]] = []
     for group in groups:
@@ -104,13 +117,16 @@ def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
         ungrouped.difference_update(ids)
         hosts.append(ids)
     hosts += [(device,) for device in ungrouped]
-    return [SERVER, *(PeerIdentity.of_devices(ids) for ids in sorted(hosts, key=min)), WATCHER]
+
+    device_identities = [PeerIdentity.of_devices(ids) for ids in sorted(hosts, key=min)]
+    return [SERVER, *device_identities, WATCHER]
 
 
 def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Authority:
     """Load or create a CA that stays valid for this many days."""
     require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
     file = directory / "ca.pem"
     key_file = directory / "ca.key"
     if file.exists() or key_file.exists():
@@ -119,16 +135,21 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Aut
             return authority
         key = authority.key
     else:
-        expected = key_directories(directory)  # they already exist if each is a mounted volume
-        for entry in sorted(directory.iterdir()):
-            if entry.name not in expected or any(entry.iterdir()):
-                message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
-                raise ConfigError(message, code="exists")
+        _check_empty(directory)
         key = _x509.new_key()
         write_key_file(key_file, to_pem(key), 0o600)
+
     certificate = _x509.issue_authority(key, now, timedelta(days=_AUTHORITY_DAYS))
     write_key_file(file, to_pem(certificate))
     return _x509.Authority(key, certificate)
+
+
+def _check_empty(directory: Path) -> None:
+    expected = key_directories(directory)  # they already exist if each is a mounted volume
+    for entry in sorted(directory.iterdir()):
+        if entry.name not in expected or any(entry.iterdir()):
+            message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
+            raise ConfigError(message, code="exists")
 
 
 def _needs_key(directory: Path, revoked: Container[int]) -> bool:
@@ -151,38 +172,57 @@ def revoke_keys(directory: Path, members: str) -> None:
     """
     load_authority(directory)  # reports a wrong directory first
     wanted = _parse_members(members)
-    owners = {each.serial_number: identity_of(each) for each in issued(directory)}
-    covered = {number: set(filter(owner.covers, wanted)) for number, owner in owners.items()}
-    if without_key := wanted.difference(*covered.values()):
-        names = ", ".join(sorted(map(str, without_key))[:10])
-        message = f"cannot revoke {members}: {directory} contains no key for {names}"
+    owners = {
+        certificate.serial_number: identity_of(certificate) for certificate in issued(directory)
+    }
+
+    serial_numbers = []
+    without_key = set(wanted)
+    for serial_number, owner in owners.items():
+        covered = {member for member in wanted if owner.covers(member)}
+        if covered:
+            serial_numbers.append(serial_number)
+            without_key -= covered
+
+    if without_key:
+        names = sorted(str(member) for member in without_key)
+        message = (
+            f"cannot revoke {members}: {directory} contains no key for {', '.join(names[:10])}"
+        )
         raise ConfigError(message, key="--revoke", code="missing")
-    revocations(directory, datetime.now(UTC), [n for n in covered if covered[n]])
+    revocations(directory, datetime.now(UTC), added=serial_numbers)
 
 
 def revocations(
     directory: Path, now: datetime, added: Iterable[int] = ()
 ) -> Mapping[int, datetime]:
-    """Add these serial numbers and those of audits to crl.pem, and return the date of each."""
+    """Update crl.pem, and return the revocation date of every serial number in it.
+
+    The list is created if it is missing. The serial numbers in `added` are revoked as of `now`,
+    and so are the certificates that the server's audits have caught.
+    """
     authority = load_authority(directory)
     file = directory / "crl.pem"
 
     def write(revoked: certificates.RevocationList) -> None:
-        write_key_file(file, to_pem(_x509.issue_revocation_list(authority, revoked, now)))
+        crl = _x509.issue_revocation_list(authority, revoked, now)
+        write_key_file(file, to_pem(crl))
         _copy_to_server(file)
 
     if not file.exists():
         write(certificates.RevocationList())
     old = certificates.read_revocation_list(file, to_pem(authority.certificate))
     caught = certificates.read_caught_keys(directory / SERVER.directory)
-    dates = dict.fromkeys([*caught, *added], now) | dict(old.dates)
+    dates = dict.fromkeys([*caught, *added], now)
+    dates.update(old.dates)  # an earlier revocation keeps its date
     if len(dates) > len(old.dates):
         write(certificates.RevocationList(old.number + 1, dates))
     return dates
 
 
 def _copy_to_server(file: Path) -> None:
-    if (server := file.parent / SERVER.directory).exists():
+    server = file.parent / SERVER.directory
+    if server.exists():
         write_key_file(server / file.name, file.read_bytes())
 
 
@@ -194,28 +234,40 @@ def _parse_members(members: str) -> set[PeerIdentity]:
             "create new keys for all hosts in a different directory"
         )
         raise ConfigError(message, key="--revoke")
+
     numbers = [name for name in names if name != WATCHER.role]
     ids = parse_ids("--revoke", ",".join(numbers)) if numbers else ()
-    devices = {PeerIdentity.of_devices([device]) for device in ids}
-    return devices | {WATCHER} if WATCHER.role in names else devices
+    identities = {PeerIdentity.of_devices([device]) for device in ids}
+    if WATCHER.role in names:
+        identities.add(WATCHER)
+    return identities
 
 
 def list_revoked_keys(directory: Path) -> list[RevokedKey]:
     """List the revoked keys that have not expired yet, oldest revocation first."""
     dates = revocations(directory, datetime.now(UTC))
-    unexpired = {each.serial_number: each for each in valid(issued(directory), revoked=())}
+    unexpired = valid(issued(directory), revoked=())
+    by_number = {certificate.serial_number: certificate for certificate in unexpired}
     keys = [
-        RevokedKey(identity_of(each), dates[number], each.not_valid_after_utc)
-        for number, each in unexpired.items()
+        RevokedKey(
+            identity_of(certificate), since=dates[number], expires=certificate.not_valid_after_utc
+        )
+        for number, certificate in by_number.items()
         if number in dates
     ]
     return sorted(keys, key=lambda key: key.since)
 
 
-def valid(found: Iterable[x509.Certificate], revoked: Container[int]) -> list[x509.Certificate]:
+def valid(
+    candidates: Iterable[x509.Certificate], revoked: Container[int]
+) -> list[x509.Certificate]:
     """Select the certificates that have neither expired nor been revoked."""
     now = datetime.now(UTC)
-    return [c for c in found if c.serial_number not in revoked and c.not_valid_after_utc > now]
+    return [
+        certificate
+        for certificate in candidates
+        if certificate.serial_number not in revoked and certificate.not_valid_after_utc > now
+    ]
 
 
 def _signed(directory: Path) -> list[x509.Certificate]:
@@ -226,9 +278,12 @@ def issued(directory: Path) -> Iterator[x509.Certificate]:
     """The signed, current and replaced certificates of all members."""
     yield from _signed(directory)
     for name in sorted(key_directories(directory)):
-        if (file := directory / name / "cert.pem").exists():
+        file = directory / name / "cert.pem"
+        if file.exists():
             yield load_certificate(file)
-    if (replaced := directory / "replaced.pem").exists():
+
+    replaced = directory / "replaced.pem"
+    if replaced.exists():
         try:
             yield from x509.load_pem_x509_certificates(replaced.read_bytes())
         except ValueError as error:

@@ -1,10 +1,13 @@
 """Run the action of `comlad keys` that the options select, and describe the result."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+
+from cryptography import x509
 
 from comlad.config import SERVER
 from comlad.errors import ConfigError
@@ -14,70 +17,150 @@ from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocat
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_certificate
 
-# The options that each action accepts.
+# The options that each action accepts. If several actions are given, the first one is selected.
 _ACTIONS = {
     "sign": ("for", "days", "replace", "fingerprint"),
     "install": ("fingerprint",),
     "devices": ("groups", "days", "renew", "revoke"),
-} | dict.fromkeys(("init", "request", "list", "revoke"), ())
+    "init": (),
+    "request": (),
+    "list": (),
+    "revoke": (),
+}
+
+
+@dataclass
+class _KeyListing:
+    """The keys and certificates that an action reports."""
+
+    keys: list[IssuedKey] = field(default_factory=list)
+    certificates: list[x509.Certificate] = field(default_factory=list)
+    revoked: list[RevokedKey] = field(default_factory=list)
 
 
 def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
-    given = {k: v for k, v in options.items() if v is not None and v is not False and v != []}
-    if (action := next((name for name in _ACTIONS if name in given), None)) is None:
-        raise ConfigError(f"pass one of --{', --'.join(_ACTIONS)}", key="--devices", code="missing")
-    for name in sorted(given.keys() - {action, *_ACTIONS[action]}):
-        key = "--" + name.replace("groups", "group")
-        raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
-    now = datetime.now(UTC)
-    keys = []
-    shown = []
+    """Run `comlad keys`, and return its output as text or JSON.
+
+    Args:
+        options: The parsed command-line options. None, False and [] mean that one was not passed.
+
+    Raises:
+        ConfigError: The options conflict, or the directory does not allow the action.
+    """
+    passed = {name: value for name, value in options.items() if _is_passed(value)}
+    action = _select_action(passed)
+    if action == "request":
+        return _request(directory, as_json=as_json)
+
     with writing(directory, "DIR"):
-        if action == "request":
-            key = create_request(directory)
-            file = str(directory / "request.csr")
-            text = f"key fingerprint: {key}\nSend only {file} to the operator."
-            return json.dumps({"request": file, "fingerprint": key}) if as_json else text
-        if "revoke" in given:
-            _authority.revoke_keys(directory, given.pop("revoke"))
-        if action == "init":
-            _authority.open_authority(directory, now)
-        if action == "devices":
-            keys = _authority.make_keys(directory, **given)
-        elif action == "install":
-            shown = [install_certificate(directory, given["install"], given.get("fingerprint"))]
-        elif action == "sign":
-            shown = [sign_request(directory, given.pop("sign"), given.pop("for", ""), **given)]
-        elif action != "revoke":
-            shown = valid(issued(directory), revocations(directory, now))
-        revoked = [] if action == "install" else _authority.list_revoked_keys(directory)
-    key = fingerprint(load_certificate(directory / "ca.pem").public_key())
-    lines = [f"CA fingerprint: {key}"] * (action not in ("devices", "revoke"))
-    entries = []
-    for each in sorted(shown, key=lambda each: identity_of(each).uri):
-        who = identity_of(each)
-        end = each.not_valid_after_utc
-        own = fingerprint(each.public_key())
-        lines.append(f"{who}: valid until {end:%Y-%m-%d}, key fingerprint {own}")
-        entries.append({"name": who.uri, "until": end, "fingerprint": own})
+        listing = _run_action(directory, action, passed)
+    ca_fingerprint = fingerprint(load_certificate(directory / "ca.pem").public_key())
+    listing.certificates.sort(key=lambda certificate: identity_of(certificate).uri)
+    if as_json:
+        return _to_json(directory, listing, ca_fingerprint)
+
+    lines = []
+    if action not in ("devices", "revoke"):
+        lines.append(f"CA fingerprint: {ca_fingerprint}")
+    lines += [_describe_certificate(certificate) for certificate in listing.certificates]
     if action == "sign":
         lines.append(f"Send {options['sign'].with_suffix('.crt')} to the host for --install.")
-    if not as_json:
-        return "\n".join([*lines, *_describe(directory, keys, revoked)]).strip()
+    lines += _describe_keys(directory, listing.keys, listing.revoked)
+    return "\n".join(lines).strip()
+
+
+def _is_passed(value: Any) -> bool:
+    return value is not None and value is not False and value != []  # 0 counts as passed
+
+
+def _select_action(passed: Mapping[str, Any]) -> str:
+    actions = [name for name in _ACTIONS if name in passed]
+    if not actions:
+        raise ConfigError(f"pass one of --{', --'.join(_ACTIONS)}", key="--devices", code="missing")
+
+    action = actions[0]
+    unexpected = passed.keys() - {action, *_ACTIONS[action]}
+    if unexpected:
+        key = "--" + min(unexpected).replace("groups", "group")
+        raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
+    return action
+
+
+def _request(directory: Path, *, as_json: bool) -> str:
+    with writing(directory, "DIR"):
+        key_fingerprint = create_request(directory)
+    file = str(directory / "request.csr")
+    if as_json:
+        return json.dumps({"request": file, "fingerprint": key_fingerprint})
+    return f"key fingerprint: {key_fingerprint}\nSend only {file} to the operator."
+
+
+def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _KeyListing:
+    options = dict(passed)
+    now = datetime.now(UTC)
+    if "revoke" in options:  # first, so that --devices replaces the revoked keys
+        _authority.revoke_keys(directory, options.pop("revoke"))
+    if action == "init":
+        _authority.open_authority(directory, now)
+
+    listing = _KeyListing()
+    if action == "devices":
+        listing.keys = _authority.make_keys(directory, **options)
+    elif action == "install":
+        certificate = install_certificate(directory, options["install"], options.get("fingerprint"))
+        listing.certificates = [certificate]
+    elif action == "sign":
+        request_file = options.pop("sign")
+        holder = options.pop("for", "")
+        listing.certificates = [sign_request(directory, request_file, holder, **options)]
+    elif action in ("init", "list"):
+        listing.certificates = valid(issued(directory), revocations(directory, now))
+
+    if action != "install":  # a host's directory has no CA key
+        listing.revoked = _authority.list_revoked_keys(directory)
+    return listing
+
+
+def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
+    keys = [
+        {
+            "name": key.identity.uri,
+            "directory": str(key.directory),
+            "until": key.expires,
+            "new": key.new,
+        }
+        for key in listing.keys
+    ]
+    revoked = [
+        {"name": key.identity.uri, "since": key.since, "until": key.expires}
+        for key in listing.revoked
+    ]
+    certificates = [
+        {
+            "name": identity_of(certificate).uri,
+            "until": certificate.not_valid_after_utc,
+            "fingerprint": fingerprint(certificate.public_key()),
+        }
+        for certificate in listing.certificates
+    ]
     document = {
         "ca": str(directory / "ca.pem"),
-        "keys": [
-            dict(name=k.identity.uri, directory=str(k.directory), until=k.expires, new=k.new)
-            for k in keys
-        ],
-        "revoked": [dict(name=k.identity.uri, since=k.since, until=k.expires) for k in revoked],
-        "ca_fingerprint": key,
-        "certificates": entries,
+        "keys": keys,
+        "revoked": revoked,
+        "ca_fingerprint": ca_fingerprint,
+        "certificates": certificates,
     }
     return json.dumps(document, indent=2, default=datetime.isoformat)
 
 
-def _describe(
+def _describe_certificate(certificate: x509.Certificate) -> str:
+    identity = identity_of(certificate)
+    expires = certificate.not_valid_after_utc
+    key_fingerprint = fingerprint(certificate.public_key())
+    return f"{identity}: valid until {expires:%Y-%m-%d}, key fingerprint {key_fingerprint}"
+
+
+def _describe_keys(
     directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]
 ) -> Iterator[str]:
     width = max((len(str(key.directory)) for key in keys), default=0)
@@ -85,13 +168,19 @@ def _describe(
         status = f"valid until {key.expires:%Y-%m-%d}"
         if key.expires < datetime.now(UTC):
             status = f"expired on {key.expires:%Y-%m-%d}; use --renew to replace it"
-        yield f"{key.directory!s:<{width}}  {'new' if key.new else 'kept'}, {status}"
+        origin = "new" if key.new else "kept"
+        yield f"{key.directory!s:<{width}}  {origin}, {status}"
+
     if keys and revoked:
         yield ""
     for old in revoked:
-        note = ", which they share" * (old.identity.count > 1)
-        note += ", which devices still accept until it expires" * (old.identity == SERVER)
+        note = ""
+        if old.identity.count > 1:
+            note += ", which they share"
+        if old.identity == SERVER:
+            note += ", which devices still accept until it expires"
         yield f"revoked on {old.since:%Y-%m-%d}: the key of {old.identity}{note}"
+
     if revoked:
         has_server = (directory / "server/key.pem").exists()
         file = directory / ("server/crl.pem" if has_server else "crl.pem")

@@ -17,6 +17,9 @@ from comlad.errors import ConfigError
 from comlad_server.certificates import SERIAL_RANDOM_BITS, RevocationList
 
 _BACKDATED = timedelta(hours=1)  # so that hosts whose clock is behind accept a new certificate
+# The leading hex digits of a key's fingerprint that start its serial numbers. With the random
+# bits, a serial number fits in the 20 bytes that RFC 5280 allows.
+_KEY_ID_DIGITS = 19
 
 PublicKey = CertificatePublicKeyTypes
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
@@ -52,6 +55,7 @@ def issue_certificate(
     if identity.role == "server":
         names.append(x509.DNSName(SERVER_NAME))
         purpose = ExtendedKeyUsageOID.SERVER_AUTH
+
     signer = authority.certificate
     validity = min(validity, signer.not_valid_after_utc - now)
     subject = x509.Name.from_rfc4514_string(f"CN=comlad {identity.role}")
@@ -85,6 +89,7 @@ def issue_revocation_list(
 
 
 def identity_of(certificate: x509.Certificate) -> PeerIdentity:
+    """The member that a certificate of this CA names in its only URI."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     return parse_identity(uri)
@@ -109,6 +114,7 @@ def to_pem(item: x509.Certificate | x509.CertificateRevocationList | Request | P
 
 
 def load_authority(directory: Path) -> Authority:
+    """Load ca.key and ca.pem; raises ConfigError if they are invalid or do not match."""
     file = directory / "ca.pem"
     key_file = directory / "ca.key"
     authority = Authority(load_key(key_file), load_certificate(file))
@@ -137,7 +143,9 @@ def load_key(path: Path) -> PrivateKey:
 def _builder(
     subject: x509.Name, key: PublicKey, now: datetime, validity: timedelta, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    serial = int(fingerprint(key)[:19], 16) << SERIAL_RANDOM_BITS
+    key_id = int(fingerprint(key)[:_KEY_ID_DIGITS], 16)
+    random_bits = x509.random_serial_number() % 2**SERIAL_RANDOM_BITS
+    serial_number = (key_id << SERIAL_RANDOM_BITS) | random_bits
     usage = x509.KeyUsage(
         digital_signature=not is_ca,
         content_commitment=False,
@@ -153,11 +161,13 @@ def _builder(
         x509.CertificateBuilder()
         .subject_name(subject)
         .public_key(key)
-        .serial_number(serial | x509.random_serial_number() % 2**SERIAL_RANDOM_BITS)
+        .serial_number(serial_number)
         .not_valid_before(now - _BACKDATED)
         .not_valid_after(now + validity)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
+        .add_extension(
+            x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True
+        )
         .add_extension(usage, critical=True)
     )
 

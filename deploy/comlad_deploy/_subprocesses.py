@@ -1,0 +1,117 @@
+"""Start a child process in its own process group, forward its stderr, and stop it."""
+
+import asyncio
+import os
+import re
+import signal
+import sys
+from asyncio.subprocess import DEVNULL, PIPE, Process
+from collections.abc import Mapping
+from contextlib import suppress
+
+from comlad_device import ATTACK_FAILED
+from comlad_server.side_process import process_environment
+
+_GRACE_S = 10.0  # between SIGTERM and SIGKILL
+_PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
+
+
+async def start(
+    command: list[str], *, stdout: int, cwd: str | None, variables: Mapping[str, str]
+) -> Process:
+    """Start a process with additional environment variables, and with a pipe as its stderr."""
+    return await asyncio.create_subprocess_exec(
+        *command,
+        stdin=DEVNULL,
+        stdout=stdout,
+        stderr=PIPE,
+        cwd=cwd,
+        env={**process_environment(), **variables},
+        start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
+    )
+
+
+async def wait_for_failure(
+    process: Process, *, name: str, program: str, has_script: bool
+) -> str | None:
+    """Wait for a process to exit, and return the reason if it failed.
+
+    Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
+
+    Args:
+        name: The subject of the reason, such as "device 3".
+        program: The name with which the process prefixes its own errors.
+        has_script: A training script also writes to this stderr.
+    """
+    last_line = await _forward_stderr(process, name=name, program=program, has_script=has_script)
+    status = await process.wait()
+    if status == 0:
+        if last_line:
+            print(last_line, file=sys.stderr)
+        return None
+    if status < 0:
+        return f"{name} failed: killed by {_signal_name(-status)}"
+
+    reason = last_line.removeprefix(f"{program}: ") or f"exit status {status}"
+    if program == "comlad-byzantine" and status == ATTACK_FAILED:
+        return reason  # it already names the device
+    return f"{name} failed: {reason}"
+
+
+async def stop(processes: list[Process], first_signal: signal.Signals = signal.SIGTERM) -> None:
+    """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
+    running = [process for process in processes if process.returncode is None]
+    if not running:
+        return
+
+    exits = {asyncio.create_task(process.wait()): process for process in running}
+    for process in running:
+        _signal_group(process, first_signal)
+
+    _, pending = await asyncio.wait(exits, timeout=_GRACE_S)
+    for task in pending:
+        _signal_group(exits[task], signal.SIGKILL)
+    await asyncio.wait(exits)
+
+
+async def kill_orphans(process: Process) -> None:
+    """Kill the children that outlive a process, since they keep its stderr open."""
+    while process.returncode is None:  # `wait` would wait for the pipe too
+        await asyncio.sleep(1)
+    await asyncio.sleep(_GRACE_S)
+    _signal_group(process, signal.SIGKILL)
+
+
+async def _forward_stderr(process: Process, *, name: str, program: str, has_script: bool) -> str:
+    """Print stderr until it closes, but hold back and return a last line that may be an error."""
+    assert process.stderr is not None
+    held_back = ""
+    while not process.stderr.at_eof():
+        with suppress(ValueError):  # the line is longer than the stream's buffer
+            data = await process.stderr.readline()
+            line = data.decode(errors="replace").rstrip()
+            if not line:
+                continue
+
+            if held_back:
+                print(held_back, file=sys.stderr)
+                held_back = ""
+            if _PROGRESS_LINE.match(line):
+                print(f"{name}: {line}", file=sys.stderr)
+            elif has_script and not line.startswith(f"{program}: "):  # the script's output
+                print(line, file=sys.stderr)
+            else:
+                held_back = line
+    return held_back
+
+
+def _signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:  # real-time signals have no name
+        return f"signal {number}"
+
+
+def _signal_group(process: Process, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError):  # each process leads a process group
+        os.killpg(process.pid, number)
