@@ -17,6 +17,8 @@ fail() {
   exit 1
 }
 
+[[ -z ${PAGE_PORT+set} ]] || fail "the variable PAGE_PORT was renamed; set DASHBOARD_PORT instead"
+
 case ${DATA-} in
   "") ;;
   own) cd hospitals ;;

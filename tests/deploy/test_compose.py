@@ -240,6 +240,38 @@ def test_a_failed_server_is_restarted_only_if_it_can_resume(
     assert (programs / "failed").exists() == (status == 0)
 
 
+def test_server_names_the_replacement_of_the_variable_page(tmp_path: Path) -> None:
+    script = (SCRIPTS / "cluster-server").read_text("utf-8").replace("/results", ".")
+
+    done = subprocess.run(
+        ["sh", "-c", script, "", "1"],
+        cwd=tmp_path,
+        env={"PAGE": "page:8080", "PATH": os.environ["PATH"]},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 2
+    assert "PAGE was renamed; set DASHBOARD instead" in done.stderr
+    assert (tmp_path / "refused").exists()
+
+
+def test_demo_names_the_replacement_of_the_variable_page_port(tmp_path: Path) -> None:
+    no_docker = {"DOCKER_HOST": f"unix://{tmp_path}/none.sock", "OUT": str(tmp_path)}
+
+    done = subprocess.run(
+        [COMPOSE / "demo.sh"],
+        env={**os.environ, **no_docker, "PAGE_PORT": "8081"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 1
+    assert "PAGE_PORT was renamed; set DASHBOARD_PORT instead" in done.stderr
+
+
 def test_demo_refuses_other_data() -> None:
     done = subprocess.run(
         [COMPOSE / "demo.sh"],
