@@ -16,8 +16,8 @@ METRICS = ROOT / "deploy" / "metrics"
 DASHBOARD = json.loads((METRICS / "grafana" / "dashboards" / "comlad.json").read_text("utf-8"))
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 DRAWN = [target["expr"] for panel in PANELS for target in panel["targets"]]
-DASHBOARD = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
-TABLE = DASHBOARD.partition("| Query | Result |")[2].partition("\n\n")[0]
+GUIDE = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
+TABLE = GUIDE.partition("| Query | Result |")[2].partition("\n\n")[0]
 DOCUMENTED = re.findall(r"^\| `(.*?)` \|", TABLE, re.MULTILINE)
 # The labels that Prometheus adds to each sample.
 ADDED = {"instance", "job"}
