@@ -1,4 +1,8 @@
-"""Read and validate configuration: TOML tables, options, TLS certificates and plug-in files."""
+"""Read and validate configuration: TOML tables, options, TLS certificates and plug-in files.
+
+Read _fields.py first: it converts a TOML table to the dataclass that is its schema. _registry.py
+selects that dataclass by `kind`. _checks.py and _names.py build the error messages.
+"""
 
 from comlad.config._arguments import check_address, is_loopback, parse_ids, split_address, write_ids
 from comlad.config._checks import (

@@ -8,26 +8,38 @@ from itertools import pairwise
 from comlad.config._checks import invalid, require
 
 _MAX_IDS = 10**6
+_ID_LIMIT = 2**31  # exclusive
+_MAX_PORT = 65535
 
 
 def parse_ids(option: str, text: str) -> tuple[int, ...]:
     """Parse up to a million distinct IDs such as "3" or "0,4-6", keeping their order."""
     ranges = parse_ranges(option, text)
-    require(sum(map(len, ranges)) <= _MAX_IDS, option, text, "must list at most a million IDs")
-    return tuple(id for ids in ranges for id in ids)
+    count = sum(len(span) for span in ranges)
+    require(count <= _MAX_IDS, option, text, "must list at most a million IDs")
+
+    ids: list[int] = []
+    for span in ranges:
+        ids.extend(span)
+    return tuple(ids)
 
 
 def parse_ranges(option: str, text: str) -> tuple[range, ...]:
     """Parse IDs like `parse_ids`, but return ranges and do not limit their size."""
     ranges = []
     for part in text.split(","):
-        found = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
-        if not found or max(map(int, found.groups("0"))) >= 2**31:
-            raise invalid(option, text, "must be a list of IDs such as 3 or 0,4-6")
-        ranges.append(range(int(found[1]), int(found[2] or found[1]) + 1))
-        require(bool(ranges[-1]), option, text, "must start each range with the smaller ID")
+        match = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
+        requirement = "must be a list of IDs such as 3 or 0,4-6"
+        if not match:
+            raise invalid(option, text, requirement)
+        first = int(match[1])
+        last = int(match[2]) if match[2] else first
+        require(max(first, last) < _ID_LIMIT, option, text, requirement)
+        require(first <= last, option, text, "must start each range with the smaller ID")
+        ranges.append(range(first, last + 1))
+
     ascending = sorted(ranges, key=lambda ids: ids.start)
-    is_distinct = all(a.stop <= b.start for a, b in pairwise(ascending))
+    is_distinct = all(lower.stop <= upper.start for lower, upper in pairwise(ascending))
     require(is_distinct, option, text, "must list each ID only once")
     return tuple(ranges)
 
@@ -35,19 +47,26 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
 def write_ids(ids: Iterable[int]) -> str:
     """Format distinct IDs for `parse_ids`, for example as "0,4-6"."""
     ranges: list[tuple[int, int]] = []
-    for id in sorted(ids):
-        first = ranges.pop()[0] if ranges and ranges[-1][1] == id - 1 else id
-        ranges.append((first, id))
-    return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in ranges)
+    for device in sorted(ids):
+        if ranges:
+            first, last = ranges[-1]
+            if device == last + 1:
+                ranges[-1] = (first, device)
+                continue
+        ranges.append((device, device))
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
 def check_address(option: str, address: str) -> None:
     """Raise ConfigError unless the address is HOST:PORT, such as 10.0.0.1:5757 or [::1]:5757."""
-    host, colon, port = address.rpartition(":")
-    is_valid = bool(host and colon) and port.isascii() and port.isdigit() and int(port) < 2**16
-    require(is_valid, option, address, "must be HOST:PORT with a port from 0 to 65535")
+    host, _, port = address.rpartition(":")
+    is_port = port.isascii() and port.isdigit()
+    is_valid = host != "" and is_port and int(port) <= _MAX_PORT
+    require(is_valid, option, address, f"must be HOST:PORT with a port from 0 to {_MAX_PORT}")
+
     # Without brackets the port of an IPv6 address is ambiguous; gRPC assumes that there is none.
-    if "/" in host or (":" in host and not (host.startswith("[") and host.endswith("]"))):
+    is_bare_ipv6 = ":" in host and not _is_bracketed(host)
+    if "/" in host or is_bare_ipv6:
         hint = "omit any URL scheme, and put an IPv6 address in brackets, as in [::1]:5757"
         raise invalid(option, address, "must be HOST:PORT", hint)
 
@@ -60,11 +79,19 @@ def split_address(address: str) -> tuple[str, int]:
 
 def is_loopback(address: str) -> bool:
     """Return True if HOST:PORT is a loopback address. The only such host name is localhost."""
-    host = address.rpartition(":")[0]
-    is_bracketed = host.startswith("[") and host.endswith("]")
-    if ":" in host and not is_bracketed:
+    host, _, _ = address.rpartition(":")
+    if host == "localhost":
+        return True
+    if _is_bracketed(host):
+        host = host[1:-1]
+    elif ":" in host:
         return False
+
     try:
-        return host == "localhost" or ip_address(host[1:-1] if is_bracketed else host).is_loopback
+        return ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def _is_bracketed(host: str) -> bool:
+    return host.startswith("[") and host.endswith("]")

@@ -18,13 +18,19 @@ NEEDS_PYTORCH = (
 def invalid(
     key: str, value: object, requirement: str, hint: str = "", *, code: ErrorCode = "invalid-value"
 ) -> ConfigError:
-    """The error for an invalid value: "[coding] load must be at least 1, but is 0; HINT".
+    """Build the error "[coding] load must be at least 1, but is 0; HINT".
 
-    `key` is the setting as users write it: "load", "[coding] load" or "--listen". `requirement`
-    starts with "must". `hint` gives the reason or the fix, unless it is obvious.
+    Args:
+        key: The setting as users write it: "load", "[coding] load" or "--listen".
+        value: The rejected value.
+        requirement: The condition on the value, starting with "must".
+        hint: The reason or the fix, unless it is obvious.
+        code: The code of the error.
     """
     message = f"{key} {requirement}, but is {_as_written(value)}"
-    return ConfigError(f"{message}; {hint}" if hint else message, key=_dotted(key), code=code)
+    if hint:
+        message += f"; {hint}"
+    return ConfigError(message, key=_dotted(key), code=code)
 
 
 def require(
@@ -43,15 +49,21 @@ def require(
 
 def require_packages(purpose: str, *modules: str, key: str = "") -> None:
     """Raise ConfigError unless the optional modules that `purpose` needs are installed."""
-    packages = {"sklearn": "scikit-learn"}
-    # A plain directory with a module's name, such as ./wandb, has a spec without an origin.
-    absent = (name for name in modules if not getattr(find_spec(name), "origin", None))
-    if missing := [packages.get(name, name) for name in absent]:
+    package_names = {"sklearn": "scikit-learn"}
+    missing = []
+    for module in modules:
+        spec = find_spec(module)
+        # A plain directory with a module's name, such as ./wandb, has a spec without an origin.
+        if spec is None or not spec.origin:
+            missing.append(package_names.get(module, module))
+
+    if missing:
         message = f"{purpose} requires {', '.join(missing)}; run pip install {' '.join(missing)}"
         raise ConfigError(message, key=key, code="not-installed")
 
 
 def unreadable(file: object, error: Exception) -> ConfigError:
+    """Build the ConfigError for a file that could not be read because of `error`."""
     if isinstance(error, FileNotFoundError):
         return ConfigError(f"{file} does not exist", code="unreadable")
     reason = error.strerror if isinstance(error, OSError) else error
@@ -59,6 +71,7 @@ def unreadable(file: object, error: Exception) -> ConfigError:
 
 
 def read_file(path: Path) -> bytes:
+    """Read a whole file; raises ConfigError if it cannot be read."""
     try:
         return path.read_bytes()
     except (OSError, ValueError) as error:  # ValueError: a null character in the path
@@ -74,22 +87,38 @@ def error_context(place: str) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        outer = _dotted(place)
-        key = error.key
-        if outer and not key.startswith("--") and key.partition(".")[0] != outer:
-            key = f"{outer}.{key}" if key else outer
+        key = _nested_key(_dotted(place), error.key)
+
         # These messages do not continue the sentence, as in "before: unknown preaggregator".
-        colon = ":" * (error.code in ("unknown-name", "renamed") and place[-1] not in "]):")
-        raise ConfigError(f"{place}{colon} {error}", key=key, code=error.code) from error
+        starts_sentence = error.code in ("unknown-name", "renamed")
+        needs_colon = starts_sentence and not place.endswith(("]", ")", ":"))
+        prefix = f"{place}:" if needs_colon else place
+        raise ConfigError(f"{prefix} {error}", key=key, code=error.code) from error
+
+
+def _nested_key(outer: str, key: str) -> str:
+    """Prefix a key with `outer`, unless the key is an option or already has that prefix."""
+    has_prefix = key.partition(".")[0] == outer
+    if not outer or has_prefix or key.startswith("--"):
+        return key
+    return f"{outer}.{key}" if key else outer
 
 
 def _dotted(place: str) -> str:
     """The key "coding.load" for "[coding] load"; empty if the place is not a key or an option."""
-    found = re.fullmatch(r"(?:\[+([\w.]+)\]+ ?)?([\w.-]*)(?: = .*:)?", place)
-    return ".".join(filter(None, found.groups())) if found else ""
+    table = r"\[+([\w.]+)\]+ ?"  # "[coding] " or "[[compressor]]"
+    key = r"([\w.-]*)"
+    value = r" = .*:"  # as in "kind = 'krum':"
+    match = re.fullmatch(f"(?:{table})?{key}(?:{value})?", place)
+    if not match:
+        return ""
+    return ".".join(part for part in match.groups() if part)
 
 
 def _as_written(value: object) -> str:
+    """Format a value with TOML's spelling of booleans and lists."""
     if isinstance(value, bool):
         return str(value).lower()
-    return repr(list(value) if isinstance(value, tuple) else value)
+    if isinstance(value, tuple):
+        return repr(list(value))
+    return repr(value)

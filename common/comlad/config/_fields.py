@@ -6,8 +6,7 @@ whose type is a dataclass is a nested table. That class may define its own `from
 `to_table()`.
 """
 
-from collections.abc import Collection, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache, lru_cache
 from inspect import get_annotations
@@ -17,6 +16,7 @@ from typing import (
     Annotated,
     Any,
     Literal,
+    NamedTuple,
     TypeVar,
     Union,
     cast,
@@ -33,6 +33,7 @@ T = TypeVar("T")
 # Resolving annotations would otherwise take most of the time of reading an experiment.
 _type_hints = lru_cache(256)(get_type_hints)
 
+# Number types with a range. Each has a predicate, and the requirement for the error message.
 PositiveInt = Annotated[int, lambda x: x >= 1, "must be at least 1"]
 PositiveInt32 = Annotated[int, lambda x: 1 <= x < 2**31, "must be from 1 to 2^31 − 1"]
 NonNegativeInt = Annotated[int, lambda x: x >= 0, "must be at least 0"]
@@ -49,19 +50,29 @@ def read_fields(
 ) -> T:
     """Construct the dataclass `cls` from the keys of `table`.
 
-    The error for an unknown key also lists the keys in `also`, which the caller reads itself. It
-    makes better suggestions if it has the `name` of the table in an experiment file.
+    Args:
+        cls: The schema.
+        table: A parsed TOML table.
+        also: Keys that the caller reads itself. The error for an unknown key lists them too.
+        name: The name of the table in an experiment file, which improves the suggestions.
+
+    Raises:
+        ConfigError: A key is unknown or missing, or a value has the wrong type or range.
     """
     hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
     for key in table:
         if key not in schema:
-            raise unknown("key", key, [*schema, *also], name)
+            raise unknown("key", key, known=[*schema, *also], table=name)
+
     for key, field in schema.items():
-        if key not in table and field.default is MISSING and field.default_factory is MISSING:
+        is_required = field.default is MISSING and field.default_factory is MISSING
+        if is_required and key not in table:
             message = f"{key} is missing; set it to {_describe(hints[key])}"
             raise ConfigError(message, key=key, code="missing")
-    return cls(**{key: _convert(key, value, hints[key]) for key, value in table.items()})
+
+    values = {key: _convert(key, value, hints[key]) for key, value in table.items()}
+    return cls(**values)
 
 
 def write_fields(value: object) -> dict[str, Any]:
@@ -73,26 +84,32 @@ def write_fields(value: object) -> dict[str, Any]:
 def _written(item: Any) -> Any:
     if _is_nested(type(item)):
         return item.to_table() if hasattr(item, "to_table") else write_fields(item)
-    return [*map(_written, item)] if isinstance(item, tuple) else item
+    if isinstance(item, tuple):
+        return [_written(element) for element in item]
+    return item
 
 
 def _convert(key: str, value: object, hint: Any) -> Any:
+    """Convert a TOML value to the type `hint`; raises ConfigError if it does not fit."""
     origin = get_origin(hint)
     arguments = get_args(hint)
+    is_bool = isinstance(value, bool)  # in Python, a bool is also an int
+
     if origin in (Union, UnionType):
         for option in arguments:
-            # An error inside a nested table is more specific, so it is not suppressed.
-            is_table = isinstance(value, Mapping) and _is_nested(option)
-            is_table |= get_origin(option) is tuple and _is_nested(get_args(option)[0])
-            with nullcontext() if is_table else suppress(ConfigError):
+            try:
                 return _convert(key, value, option)
+            except ConfigError:
+                # An error inside a nested table is more specific than the one below.
+                if _reads_nested_table(option, value):
+                    raise
     elif origin is Literal:
         if value in arguments:
             return value
     elif origin is tuple:
         if isinstance(value, list | tuple):
             return tuple(_convert(key, item, arguments[0]) for item in value)
-    elif hint is float and isinstance(value, int) and not isinstance(value, bool):
+    elif hint is float and isinstance(value, int) and not is_bool:
         try:
             return float(value)
         except OverflowError as error:
@@ -102,11 +119,18 @@ def _convert(key: str, value: object, hint: Any) -> Any:
         raise ConfigError(message, key=key, code="wrong-type")
     elif _is_nested(hint) and isinstance(value, Mapping):
         with error_context(key):
-            own = getattr(hint, "from_table", None)
-            return own(value) if own else read_fields(hint, value)
-    elif (hint is bool or not isinstance(value, bool)) and isinstance(value, hint):
+            from_table = getattr(hint, "from_table", None)
+            return from_table(value) if from_table else read_fields(hint, value)
+    elif isinstance(value, hint) and (hint is bool or not is_bool):
         return value
     raise invalid(key, value, f"must be {_describe(hint)}", code="wrong-type")
+
+
+def _reads_nested_table(hint: Any, value: object) -> bool:
+    """Return True if `value` is read as a nested table, or as a list of nested tables."""
+    if get_origin(hint) is tuple:
+        return _is_nested(get_args(hint)[0])
+    return isinstance(value, Mapping) and _is_nested(hint)
 
 
 def _is_nested(hint: Any) -> bool:
@@ -114,13 +138,17 @@ def _is_nested(hint: Any) -> bool:
 
 
 def _describe(hint: Any) -> str:
+    """Describe a type for an error message, such as "an integer or a string"."""
     origin = get_origin(hint)
     arguments = get_args(hint)
     if origin in (Union, UnionType):
-        omitted = (NoneType, int) if float in arguments else (NoneType,)
-        return " or ".join(_describe(option) for option in arguments if option not in omitted)
+        options = [option for option in arguments if option is not NoneType]
+        if float in options and int in options:  # "a number" includes the integers
+            options.remove(int)
+        return " or ".join(_describe(option) for option in options)
     if origin is Literal:
-        return "one of " * (len(arguments) > 1) + ", ".join(map(repr, arguments))
+        choices = ", ".join(repr(choice) for choice in arguments)
+        return f"one of {choices}" if len(arguments) > 1 else choices
     if origin is tuple:
         return f"a list in which each item is {_describe(arguments[0])}"
     if _is_nested(hint):
@@ -136,17 +164,26 @@ class Validated:
 
     def __post_init__(self) -> None:
         for name, is_valid, requirement in _ranges(cast("Any", type(self))):
-            if (value := getattr(self, name)) is not None:
+            value = getattr(self, name)
+            if value is not None:
                 require(is_valid(value), name, value, requirement)
 
 
+class _FieldRange(NamedTuple):
+    name: str
+    is_valid: Callable[[Any], bool]
+    requirement: str
+
+
 @cache
-def _ranges(cls: Any) -> list[tuple[Any, ...]]:
-    """Each field's name, predicate and requirement; a redeclared field keeps its range."""
-    return [
-        (name, *metadata)
-        for base in reversed(cls.__mro__)
-        for name, hint in get_annotations(base).items()
-        for option in (hint, *get_args(hint))
-        if len(metadata := [*getattr(option, "__metadata__", ())]) == 2 and callable(metadata[0])
-    ]
+def _ranges(cls: Any) -> list[_FieldRange]:
+    """The ranges that a class and its bases declare; a redeclared field keeps its range."""
+    ranges = []
+    for base in reversed(cls.__mro__):
+        for name, hint in get_annotations(base).items():
+            # The range may be inside a union, such as `PositiveInt | None`.
+            for option in (hint, *get_args(hint)):
+                match getattr(option, "__metadata__", ()):
+                    case (is_valid, requirement) if callable(is_valid):
+                        ranges.append(_FieldRange(name, is_valid, requirement))
+    return ranges

@@ -31,6 +31,8 @@ EXPIRY_WARNING_S = 14 * 86400
 
 _PREFIX = "urn:comlad:"
 _DEVICES = "devices:"
+# In messages, a longer list of IDs is truncated.
+_MAX_IDS_LENGTH = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,29 +48,45 @@ class PeerIdentity:
 
     @property
     def uri(self) -> str:
-        return _PREFIX + (_DEVICES + self._ids() if self.role == "devices" else self.role)
+        """The subject alternative name, such as "urn:comlad:devices:0-4,7"."""
+        if self.role != "devices":
+            return _PREFIX + self.role
+        return _PREFIX + _DEVICES + self._ids()
 
     @property
     def directory(self) -> str:
         """The name of the certificate's directory: "server", "device-3" or "devices-0-4,7"."""
         if self.role != "devices":
             return self.role
-        return f"{'device' if self.count == 1 else 'devices'}-{self._ids()}"
+        noun = "device" if self.count == 1 else "devices"
+        return f"{noun}-{self._ids()}"
 
     @property
     def count(self) -> int:
-        return sum(map(len, self.ranges))
+        """The number of devices; 0 for the server and the watcher."""
+        return sum(len(ids) for ids in self.ranges)
 
     def covers(self, other: "PeerIdentity") -> bool:
         """Return True if this identity has the role and all the devices of `other`."""
-        return self.role == other.role and all(
-            any(ids.start in own and ids[-1] in own for own in self.ranges) for ids in other.ranges
-        )
+        if self.role != other.role:
+            return False
+        for needed in other.ranges:
+            if not any(needed.start in ids and needed[-1] in ids for ids in self.ranges):
+                return False
+        return True
 
     def overlaps(self, other: "PeerIdentity") -> bool:
         """Return True if both identities have the same role and, for devices, share an ID."""
-        shared = (a.start < b.stop and b.start < a.stop for a in self.ranges for b in other.ranges)
-        return self.role == other.role and (self.role != "devices" or any(shared))
+        if self.role != other.role:
+            return False
+        if self.role != "devices":
+            return True
+        for ours in self.ranges:
+            if any(
+                ours.start < theirs.stop and theirs.start < ours.stop for theirs in other.ranges
+            ):
+                return True
+        return False
 
     def __contains__(self, device: int) -> bool:
         return any(device in ids for ids in self.ranges)
@@ -77,11 +95,15 @@ class PeerIdentity:
         if self.role != "devices":
             return f"the {self.role}"
         ids = self._ids()
-        ids = ids if len(ids) <= 60 else ids[:60].rpartition(",")[0] + " and more"
-        return f"{'device' if self.count == 1 else 'devices'} {ids}"
+        if len(ids) > _MAX_IDS_LENGTH:
+            complete_ranges, _, _ = ids[:_MAX_IDS_LENGTH].rpartition(",")
+            ids = f"{complete_ranges} and more"
+        noun = "device" if self.count == 1 else "devices"
+        return f"{noun} {ids}"
 
     def _ids(self) -> str:
-        return ",".join(f"{r[0]}-{r[-1]}" if len(r) > 1 else str(r[0]) for r in self.ranges)
+        parts = [f"{ids[0]}-{ids[-1]}" if len(ids) > 1 else str(ids[0]) for ids in self.ranges]
+        return ",".join(parts)
 
 
 SERVER = PeerIdentity("server")
@@ -117,10 +139,17 @@ def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
     """
     with error_context("--keys"):
         try:  # the directory may belong to a different user
-            own = directory if (directory / "cert.pem").exists() else _find(directory, identity)
+            has_certificate = (directory / "cert.pem").exists()
+            source = directory if has_certificate else _find(directory, identity)
         except OSError as error:
             raise unreadable(directory, error) from error
-        return Keys(own, *(_read(own / name) for name in ("ca.pem", "cert.pem", "key.pem")))
+
+        return Keys(
+            directory=source,
+            ca=_read_pem(source / "ca.pem"),
+            certificate=_read_pem(source / "cert.pem"),
+            key=_read_pem(source / "key.pem"),
+        )
 
 
 def key_directories(directory: Path) -> dict[str, PeerIdentity]:
@@ -128,14 +157,16 @@ def key_directories(directory: Path) -> dict[str, PeerIdentity]:
     directories = {}
     for entry in directory.iterdir():
         role, _, ids = entry.name.partition("-")
-        with suppress(ConfigError):
-            identity = parse_identity(_PREFIX + (_DEVICES + ids if ids else role))
+        name = _DEVICES + ids if ids else role
+        with suppress(ConfigError):  # the entry is not a certificate directory
+            identity = parse_identity(_PREFIX + name)
             if identity.directory == entry.name:
                 directories[entry.name] = identity
     return directories
 
 
 def _find(directory: Path, identity: PeerIdentity | None) -> Path:
+    """The subdirectory whose certificate covers `identity` with the fewest devices."""
     directories = key_directories(directory)
     if identity is None:
         matches = [name for name, holder in directories.items() if holder.role == "devices"]
@@ -153,8 +184,9 @@ def _find(directory: Path, identity: PeerIdentity | None) -> Path:
     return directory / matches[0]
 
 
-def _read(path: Path) -> bytes:
-    if b"-----BEGIN " not in (data := read_file(path)):
+def _read_pem(path: Path) -> bytes:
+    data = read_file(path)
+    if b"-----BEGIN " not in data:
         message = f"{path} is not a PEM file; create it with comlad keys"
         raise ConfigError(message, code="unreadable")
     return data

@@ -11,34 +11,55 @@ from typing import Any
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
-# For a command that takes no experiment: the name in its --set of each experiment key that it has.
+# For a command that takes no experiment file: maps each experiment key that the command supports to
+# the name of that key in the command's --set option.
 Settings = Mapping[str, str] | None
+# A row of _aliases.toml, whose header describes the keys.
+_Alias = Mapping[str, Any]
+
+# The similarity, from 0 to 1, that a misspelled name must have to an alias.
+_ALIAS_CUTOFF = 0.8
 
 
 def unknown(
     what: str, name: str, known: Iterable[str], table: str = "", settings: Settings = None
 ) -> ConfigError:
-    """The error for an unknown "key" of a `table`, "option", "command", "family" or component.
+    """Build the error for an unknown name, with a suggestion.
 
-    Its code is "renamed" for a different spelling of a known name and for the names in
+    The code of the error is "renamed" for a different spelling of a known name and for the names in
     _aliases.toml, and "unknown-name" otherwise.
+
+    Args:
+        what: "key", "option", "command", "family", or a type of component such as "aggregator".
+        name: The name that the user wrote.
+        known: The names that are valid in its place.
+        table: The table that contains an unknown key.
+        settings: The experiment keys of a command that takes no experiment file.
     """
     names = sorted(known)
-    plain = _normalized(name)
+    normalized = _normalized(name)
     key = name if what in ("key", "option") else "kind"
-    spellings = {_normalized(each): each for each in names}
-    advice = _advice(what, name, names, table, settings)
-    advice |= {a: f"use {b!r}" for a, b in spellings.items()}
-    if plain in advice:
-        return ConfigError(f"unknown {what} {name!r}; {advice[plain]}", key=key, code="renamed")
-    near = get_close_matches(plain, spellings, 1)
+    problem = f"unknown {what} {name!r}"
+
+    spellings = {_normalized(known_name): known_name for known_name in names}
+    advice = _advice(what, name, known=names, table=table, settings=settings)
+    for spelling, known_name in spellings.items():
+        advice[spelling] = f"use {known_name!r}"
+    if normalized in advice:
+        return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
+
     # A misspelled alias must be a close match, and closer than any known name.
-    if (best := get_close_matches(plain, advice, 1, cutoff=0.8)) not in ([], near):
-        message = f"unknown {what} {name!r}; {advice[best[0]]}"
-        return ConfigError(message, key=key, code="unknown-name")
-    hint = f"did you mean {spellings[near[0]]!r}? Choose" if near else "choose"
-    choices = f"{hint} from {', '.join(names)}" if names else "there are none"
-    return ConfigError(f"unknown {what} {name!r}; {choices}", key=key, code="unknown-name")
+    closest_known = get_close_matches(normalized, spellings, n=1)
+    closest = get_close_matches(normalized, advice, n=1, cutoff=_ALIAS_CUTOFF)
+    if closest and closest != closest_known:
+        hint = advice[closest[0]]
+    elif closest_known:
+        hint = f"did you mean {spellings[closest_known[0]]!r}? Choose from {', '.join(names)}"
+    elif names:
+        hint = f"choose from {', '.join(names)}"
+    else:
+        hint = "there are none"
+    return ConfigError(f"{problem}; {hint}", key=key, code="unknown-name")
 
 
 class OptionParser(ArgumentParser):
@@ -48,59 +69,118 @@ class OptionParser(ArgumentParser):
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         args = sys.argv[1:] if args is None else list(args)
-        known = [each for each in self._option_string_actions if each.startswith("--")]
+        known = [name for name in self._option_string_actions if name.startswith("--")]
+
         # Checked first, because argparse would report a missing option instead.
         for word in args:
-            if word == "--" or (self._subparsers and not word.startswith("-")):
+            is_subcommand = self._subparsers is not None and not word.startswith("-")
+            if word == "--" or is_subcommand:
                 break  # the parser of the subcommand checks the rest
-            option = word.partition("=")[0]
-            if re.fullmatch(r"--\S+", option) and not any(k.startswith(option) for k in known):
+            option, _, _ = word.partition("=")
+            is_known = any(name.startswith(option) for name in known)  # it may be abbreviated
+            if re.fullmatch(r"--\S+", option) and not is_known:
                 self.error(str(unknown("option", option, known, settings=self.settings)))
         return super().parse_known_args(args, namespace)
 
     def _check_value(self, action: Action, value: Any) -> None:
-        if action.nargs == PARSER and value not in (commands := action.choices or ()):
+        commands = action.choices or ()
+        if action.nargs == PARSER and value not in commands:
             self.error(str(unknown("command", value, commands)))
         super()._check_value(action, value)
 
 
 def _normalized(name: str) -> str:
     """The name without case, separators, British spelling and prefixes such as "num_"."""
-    name = re.sub(r"^-*(number.?of|num|nb?[-_])|[-_. ]", "", name.lower())
-    return re.sub(r"is(?=e|ation)", "iz", name).replace("our", "or").replace("tred", "tered")
+    count_prefix = r"^-*(number.?of|num|nb?[-_])"
+    separator = r"[-_. ]"
+    name = re.sub(f"{count_prefix}|{separator}", "", name.lower())
+    name = re.sub(r"is(?=e|ation)", "iz", name)  # standardise
+    name = name.replace("our", "or")  # neighbour
+    return name.replace("tred", "tered")  # centred
 
 
 def _advice(
     what: str, name: str, known: Collection[str], table: str, settings: Settings
 ) -> dict[str, str]:
     """The replacement for each normalized alias, as the end of an error message."""
-    aliases = read_toml(Path(__file__).with_name("_aliases.toml"))
+    aliases = _read_aliases()
     advice: dict[str, str] = {}
-    for row in aliases["key"] if what in ("key", "option") else ():
-        home, _, key = (first := row["new"][0]).rpartition(".")
-        place = f"[{home}] {key}" if home else f"the top-level key {key}"
-        # A valid key in the wrong table is not an alias: `read_experiment` finds its table.
-        names = [*map(_normalized, row["old"] + ([] if key in (name, "kind") else [key]))]
-        if local := [key for key in _keys_for(table, row["new"]) if key in known]:
-            advice |= dict.fromkeys(names, f"use {local[0]!r}{_note(row)}")
-        elif settings and first in settings:
-            advice |= dict.fromkeys(names, f"use --set {settings[first]}=VALUE")
-        elif settings is None and not (row.get("here") or (table and home == table)):
-            text = f"set {place} in the experiment file" if what == "option" else f"use {place}"
-            text = f"use --set {first}=VALUE" if "--set" in known else text
-            advice = dict.fromkeys(names, text + _note(row)) | advice
-    for row in aliases.get(what, ()) if what != "key" else ():
-        texts = [f"use {new!r}" for new in row.get("new", ()) if new in known]
-        if texts := [f"set {row['set']}"] if "set" in row else texts:
-            advice |= dict.fromkeys(map(_normalized, row["old"]), texts[0] + _note(row))
+    if what in ("key", "option"):
+        advice = _key_advice(
+            aliases["key"], what=what, name=name, known=known, table=table, settings=settings
+        )
+    if what == "key":
+        return advice
+
+    for alias in aliases.get(what, ()):
+        replacements = [new for new in alias.get("new", ()) if new in known]
+        if "set" in alias:
+            text = f"set {alias['set']}"
+        elif replacements:
+            text = f"use {replacements[0]!r}"
+        else:
+            continue
+        for old in alias["old"]:
+            advice[_normalized(old)] = text + _note(alias)
     return advice
+
+
+def _key_advice(
+    aliases: Sequence[_Alias],
+    *,
+    what: str,
+    name: str,
+    known: Collection[str],
+    table: str,
+    settings: Settings,
+) -> dict[str, str]:
+    """The advice for aliases of experiment keys. A replacement in the same table is preferred."""
+    advice: dict[str, str] = {}
+    for alias in aliases:
+        target = alias["new"][0]
+        target_table, _, target_key = target.rpartition(".")
+        old_names = [_normalized(old) for old in alias["old"]]
+        # A valid key in the wrong table is not an alias: `read_experiment` finds its table.
+        if target_key not in (name, "kind"):
+            old_names.append(_normalized(target_key))
+
+        local_keys = [key for key in _keys_for(table, alias["new"]) if key in known]
+        is_same_table = table != "" and target_table == table
+        points_elsewhere = not alias.get("here") and not is_same_table
+        for old in old_names:
+            if local_keys:
+                advice[old] = f"use {local_keys[0]!r}{_note(alias)}"
+            elif settings and target in settings:
+                advice[old] = f"use --set {settings[target]}=VALUE"
+            elif settings is None and points_elsewhere:
+                advice.setdefault(old, _how_to_set(target, what, known) + _note(alias))
+    return advice
+
+
+def _how_to_set(dotted_key: str, what: str, known: Collection[str]) -> str:
+    """Tell the user how to set an experiment key that is not valid at the place of the error."""
+    if "--set" in known:
+        return f"use --set {dotted_key}=VALUE"
+    table, _, key = dotted_key.rpartition(".")
+    place = f"[{table}] {key}" if table else f"the top-level key {key}"
+    if what == "option":
+        return f"set {place} in the experiment file"
+    return f"use {place}"
+
+
+def _read_aliases() -> dict[str, list[_Alias]]:
+    return read_toml(Path(__file__).with_name("_aliases.toml"))
 
 
 def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:
     """The last component of each dotted key that may belong in the table."""
-    split = (each.rpartition(".") for each in dotted)
-    return [key for home, _, key in split if not home or not table or home == table]
+    keys = []
+    for dotted_key in dotted:
+        key_table, _, key = dotted_key.rpartition(".")
+        if not key_table or not table or key_table == table:
+            keys.append(key)
+    return keys
 
 
-def _note(row: Mapping[str, Any]) -> str:
-    return f" ({row['note']})" if "note" in row else ""
+def _note(alias: _Alias) -> str:
+    return f" ({alias['note']})" if "note" in alias else ""

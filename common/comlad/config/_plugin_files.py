@@ -20,19 +20,35 @@ from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
 from inspect import getmodule
-from itertools import count, takewhile
+from itertools import count
 from os.path import isfile
 from pathlib import Path, PurePath
 from traceback import walk_tb
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, read_file, require
 from comlad.config._names import unknown
 from comlad.errors import ConfigError
 
-# The latest version of each file, with its `source_digests`.
-_modules: dict[Path, tuple[dict[str, bytes], ModuleType]] = {}
+
+class _LoadedFile(NamedTuple):
+    digests: dict[str, bytes]  # the `source_digests` when the file was executed
+    module: ModuleType
+
+
+class _SourceFile(NamedTuple):
+    root: Path  # as `import_root` returns it
+    name: str  # the path relative to `root`
+    digest: bytes
+
+
+class _Import(NamedTuple):
+    level: int  # the number of leading dots
+    parts: tuple[str, ...]  # of the dotted name
+
+
+_modules: dict[Path, _LoadedFile] = {}  # the latest version of each file
 _loaded: dict[str, Callable[..., Any]] = {}  # by reference, with an absolute path
 _references: dict[type[Any], str] = {}
 
@@ -62,7 +78,8 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
 def loaded_class(kind: str) -> type[Any]:
     """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
-    if not isinstance(component := _loaded.get(kind), type):
+    component = _loaded.get(kind)
+    if not isinstance(component, type):
         raise _not_loaded("kind", kind)
     return component
 
@@ -96,7 +113,9 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
             raise ConfigError(f"{message}; rename {root / name}", code="conflict")
 
     def relative(key: str, reference: str) -> str:
-        return Path(reference).relative_to(import_root(Path(_split(key, reference)[0]))).as_posix()
+        file, _ = _split(key, reference)
+        root = import_root(Path(file))
+        return Path(reference).relative_to(root).as_posix()
 
     return _replace_references(tables, relative), digests
 
@@ -111,9 +130,11 @@ def load_announced_references(
         is_inside = not file.startswith("/") and ".." not in PurePath(file).parts
         require(is_inside, key, reference, "must be inside a --code directory")
         path = _find(file, digests.get(file), directories).resolve()
+
         # Follow this host's imports, so that a server cannot probe for unrelated files.
-        for other, digest in source_digests(path).items():
-            if (imported := import_root(path) / other) != path and digests.get(other) != digest:
+        for source_name, digest in source_digests(path).items():
+            imported = import_root(path) / source_name
+            if imported != path and digests.get(source_name) != digest:
                 message = f"{imported}, which {file} imports, differs from the server's file"
                 fix = "copy the server's version there"
                 raise ConfigError(f"{message}; {fix}", key="--code", code="mismatch")
@@ -122,16 +143,19 @@ def load_announced_references(
     return _replace_references(tables, load)
 
 
-def _sources(tables: Any) -> list[tuple[Path, str, bytes]]:
-    """The import root, relative name and digest of all files behind the references."""
-    sources: list[tuple[Path, str, bytes]] = []
+def _sources(tables: Any) -> list[_SourceFile]:
+    """The referenced files and their local imports."""
+    sources: list[_SourceFile] = []
 
-    def add(key: str, reference: str) -> None:
-        if (path := Path(_split(key, reference)[0])) not in _modules:
+    def collect(key: str, reference: str) -> None:
+        file, _ = _split(key, reference)
+        path = Path(file)
+        if path not in _modules:
             raise _not_loaded(key, reference)
-        sources.extend((import_root(path), *source) for source in _modules[path][0].items())
+        for name, digest in _modules[path].digests.items():
+            sources.append(_SourceFile(import_root(path), name, digest))
 
-    _replace_references(tables, add)
+    _replace_references(tables, collect)  # only visits the references; the copy is unused
     return sources
 
 
@@ -161,15 +185,22 @@ def _split(key: str, reference: str) -> tuple[str, str]:
 
 
 def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
-    # Path.is_file would raise OSError for a name that is too long.
-    found = [path for directory in directories if isfile(path := directory / file)]
-    # A file in a subdirectory must belong to a package that the directory contains.
-    found = [path for path in found if import_root(path) in directories or "/" not in file]
-    for path in found:
+    """Find the file with this name and SHA-256 in the --code directories."""
+    candidates = []
+    for directory in directories:
+        path = directory / file
+        if not isfile(path):  # Path.is_file would raise OSError for a name that is too long
+            continue
+        # A file in a subdirectory must belong to a package that the directory contains.
+        if import_root(path) in directories or "/" not in file:
+            candidates.append(path)
+
+    for path in candidates:
         if sha256(read_file(path)).digest() == digest:
             return path
-    if found:
-        message = f"{found[0]} differs from the server's file; copy the server's version there"
+
+    if candidates:
+        message = f"{candidates[0]} differs from the server's file; copy the server's version there"
         raise ConfigError(message, key="--code", code="mismatch")
     message = f"the experiment requires {file}; pass the directory that contains it with --code"
     raise ConfigError(message, key="--code", code="missing")
@@ -179,24 +210,40 @@ def _load(key: str, path: PurePath, name: str) -> str:
     """Return the absolute reference; a {device} in `data` loads one function per device."""
     path = Path(path).resolve()
     module = _execute(path)
-    names = [name]
+
+    member_names = []
     if key == "data" and DEVICE_ID in name:
-        numbered = (name.replace(DEVICE_ID, str(device)) for device in count())
-        names = list(takewhile(lambda each: each in vars(module), numbered))
-    for each in names:
-        member = _loaded[f"{path}:{each}"] = _member(key, path, each)
+        for device in count():
+            numbered = name.replace(DEVICE_ID, str(device))
+            if numbered not in vars(module):
+                break
+            member_names.append(numbered)
+    else:
+        member_names.append(name)
+
+    for member_name in member_names:
+        reference = f"{path}:{member_name}"
+        member = _member(key, path, member_name)
+        _loaded[reference] = member
         if key == "kind":
-            _references[member] = f"{path}:{each}"
+            _references[member] = reference
     return f"{path}:{name}"
 
 
 def _member(key: str, path: Path, name: str) -> Any:
-    members = vars(module := _modules[path][1])
-    fits, what = (_is_component, "dataclass") if key == "kind" else (callable, "function")
+    """Get a dataclass (for the key `kind`) or a function from a loaded file."""
+    module = _modules[path].module
+    members = vars(module)
+    is_suitable = _is_component if key == "kind" else callable
+    what = "dataclass" if key == "kind" else "function"
+
     if name not in members:
-        own = [key for key, value in members.items() if fits(value) and getmodule(value) is module]
-        raise ConfigError(f"{path}: {unknown(what, name, own)}", code="unknown-name")
-    if not fits(members[name]):
+        choices = []
+        for member_name, member in members.items():
+            if is_suitable(member) and getmodule(member) is module:
+                choices.append(member_name)
+        raise ConfigError(f"{path}: {unknown(what, name, choices)}", code="unknown-name")
+    if not is_suitable(members[name]):
         raise ConfigError(f"{name} in {path} is not a {what}", code="wrong-type")
     return members[name]
 
@@ -209,33 +256,53 @@ def _execute(path: Path) -> ModuleType:
     """Execute a file as a module, unless the same content is already loaded."""
     root = import_root(path)
     digests = source_digests(path)
-    if path in _modules and _modules[path][0] == digests:
-        return _modules[path][1]
+    if path in _modules and _modules[path].digests == digests:
+        return _modules[path].module
     _forget_edited(path, {root / name: digest for name, digest in digests.items()})
-    # For imported files and spawned processes.
-    sys.path += [x for x in dict.fromkeys(map(str, (root, path.parent))) if x not in sys.path]
+
+    # The file's own imports, and spawned processes, search these directories.
+    for directory in (str(root), str(path.parent)):
+        if directory not in sys.path:
+            sys.path.append(directory)
     invalidate_caches()  # the file may be newer than Python's cached directory listing
+
     try:
         module = _run(path, root)
     except (Exception, SystemExit) as error:
-        if isinstance(error, ModuleNotFoundError) and error.name == "torch":
-            raise ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed") from error
-        frames = walk_tb(error.__traceback__)
-        lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
-        place = f"line {lines[-1]}: " if lines else ""
-        message = f"{path} cannot be loaded: {place}{type(error).__name__}: {error}"
-        if "relative import" in message:
-            message += "; add an __init__.py to each directory of its package"
-        raise ConfigError(message, code="unreadable") from error
-    _modules[path] = digests, module
+        raise _load_error(path, error) from error
+    _modules[path] = _LoadedFile(digests, module)
     return module
+
+
+def _load_error(path: Path, error: BaseException) -> ConfigError:
+    """Describe an exception from executing a file, with the line of the file that caused it."""
+    if isinstance(error, ModuleNotFoundError) and error.name == "torch":
+        return ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed")
+
+    frames = walk_tb(error.__traceback__)
+    lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]
+    place = f"line {lines[-1]}: " if lines else ""
+    message = f"{path} cannot be loaded: {place}{type(error).__name__}: {error}"
+    if "relative import" in message:
+        message += "; add an __init__.py to each directory of its package"
+    return ConfigError(message, code="unreadable")
 
 
 def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
     """Remove modules from Python's cache if they may be older than their files."""
-    known = {import_root(x) / name: y for x in _modules for name, y in _modules[x][0].items()}
-    is_edited = any(known.get(file, digest) != digest for file, digest in files.items())
-    stale = {*map(str, files if is_edited else {path} - known.keys())}
+    loaded_digests = {}
+    for loaded_path, loaded in _modules.items():
+        for name, digest in loaded.digests.items():
+            loaded_digests[import_root(loaded_path) / name] = digest
+
+    is_edited = any(loaded_digests.get(file, digest) != digest for file, digest in files.items())
+    if is_edited:
+        stale = {str(file) for file in files}
+    elif path not in loaded_digests:  # a plain import may have loaded an older version
+        stale = {str(path)}
+    else:
+        return
+
     for name, module in list(sys.modules.items()):
         is_stale = type(module) is ModuleType and vars(module).get("__file__") in stale
         if is_stale and name != "__main__":
@@ -244,12 +311,15 @@ def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
 
 def _run(path: Path, root: Path) -> ModuleType:
     """Execute a file, under its importable name if it has one."""
-    parts = path.relative_to(root).with_suffix("").parts
     if path.parent != root:
-        if _import_spec(parts[0], root / parts[0] / _INIT) is None:
-            raise ImportError(f"a different package is also named {parts[0]}; rename one of them")
+        parts = path.relative_to(root).with_suffix("").parts
+        package = parts[0]
+        if _import_spec(package, root / package / _INIT) is None:
+            raise ImportError(f"a different package is also named {package}; rename one of them")
         return import_module(".".join(parts).removesuffix(".__init__"))
-    if (spec := _import_spec(path.stem, path)) is None:
+
+    spec = _import_spec(path.stem, path)
+    if spec is None:
         # This name cannot shadow a real module, and it explains the fix in pickle's error message.
         module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
         module.__file__ = str(path)
@@ -257,6 +327,7 @@ def _run(path: Path, root: Path) -> ModuleType:
         return sys.modules[path.stem]
     else:
         module = module_from_spec(spec)
+
     sys.modules[module.__name__] = module  # dataclasses and pickle look it up by name
     try:
         exec(compile(read_file(path), str(path), "exec"), vars(module))
@@ -268,18 +339,25 @@ def _run(path: Path, root: Path) -> ModuleType:
 
 def _import_spec(name: str, path: Path) -> ModuleSpec | None:
     """The spec with which `import NAME` would load this file; None if it would not."""
+    if "." in name:
+        return None
     try:
-        spec = None if "." in name else find_spec(name)
+        spec = find_spec(name)
     except ValueError:  # a module with that name exists but has no file
         return None
-    return spec if spec and spec.origin and Path(spec.origin).resolve() == path else None
+    if spec is None or not spec.origin:
+        return None
+    return spec if Path(spec.origin).resolve() == path else None
 
 
 def import_root(path: Path) -> Path:
     """The directory that contains a file's top-level package, or otherwise the file itself."""
     if path.match("comlad_lab/study/shipped/*"):  # these plug-ins are used as standalone files
         return path.parent
-    return next(x for x in path.parents if not (x.name.isidentifier() and isfile(x / _INIT)))
+    directory = path.parent
+    while directory.name.isidentifier() and isfile(directory / _INIT):
+        directory = directory.parent
+    return directory
 
 
 def source_digests(path: Path) -> dict[str, bytes]:
@@ -289,38 +367,54 @@ def source_digests(path: Path) -> dict[str, bytes]:
     other installed libraries.
     """
     root = import_root(path)
-    digests = dict[str, bytes]()
+    scope = root
+    if root.name in ("site-packages", "dist-packages"):
+        package = path.relative_to(root).parts[0]
+        scope = root / package
+
+    digests: dict[str, bytes] = {}
     waiting = [path]
-    is_installed = root.name in ("site-packages", "dist-packages")
-    scope = root / path.relative_to(root).parts[0] if is_installed else root
     while waiting:
         file = waiting.pop()
         if not file.is_relative_to(scope):
             continue
-        if (name := file.relative_to(root).as_posix()) not in digests:
-            digests[name] = sha256(text := read_file(file)).digest()
-            waiting += _module_files(root, file.relative_to(root).parent.parts)
-            for level, parts in _imports(text):
-                for start in file.parents[level - 1 : level] if level else (root, path.parent):
-                    waiting += _module_files(start, parts)
+        relative = file.relative_to(root)
+        if relative.as_posix() in digests:
+            continue
+        source = read_file(file)
+        digests[relative.as_posix()] = sha256(source).digest()
+
+        waiting += _module_files(root, relative.parent.parts)  # the packages around the file
+        for level, parts in _imports(source):
+            if level == 0:
+                waiting += _module_files(root, parts)
+                waiting += _module_files(path.parent, parts)
+            elif level <= len(file.parents):
+                waiting += _module_files(file.parents[level - 1], parts)
     return digests
 
 
 def _module_files(start: Path, parts: tuple[str, ...]) -> Iterator[Path]:
     """The files that importing a dotted name executes, including those of its packages."""
+    directory = start
     for part in parts:
-        yield from filter(isfile, (start / f"{part}.py", start / part / _INIT))
-        start /= part
+        for file in (directory / f"{part}.py", directory / part / _INIT):
+            if isfile(file):
+                yield file
+        directory /= part
 
 
 @lru_cache(256)
-def _imports(text: bytes) -> list[tuple[int, tuple[str, ...]]]:
-    """The number of leading dots and the dotted name of everything that a source imports."""
-    names = []
+def _imports(source: bytes) -> list[_Import]:
+    """Everything that a source file imports; `from a import b` counts as the name "a.b"."""
+    imports = []
     with suppress(SyntaxError, ValueError):  # executing the file reports the error
-        for node in ast.walk(ast.parse(text)):
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
-                names += [(0, alias.name) for alias in node.names]
+                for alias in node.names:
+                    imports.append(_Import(level=0, parts=tuple(alias.name.split("."))))
             elif isinstance(node, ast.ImportFrom):
-                names += [(node.level, f"{node.module or ''}.{alias.name}") for alias in node.names]
-    return [(level, tuple(name.strip(".").split("."))) for level, name in names]
+                package = node.module.split(".") if node.module else []
+                for alias in node.names:
+                    imports.append(_Import(level=node.level, parts=(*package, alias.name)))
+    return imports

@@ -39,19 +39,26 @@ class Registry(Generic[T]):
         self.admitted: dict[str, type[T]] = {}  # custom classes known only to this process
 
     def kinds(self) -> list[str]:
+        """The sorted kinds of the built-in classes and of the installed plug-ins."""
         return sorted({*self.builtin, *self._entry_points()})
 
     def shadowed(self) -> dict[str, str]:
         """The plug-in kinds that a built-in kind hides, each with the name of its package."""
-        entries = sorted(self._entry_points().items())
-        return {kind: x.module.partition(".")[0] for kind, x in entries if kind in self.builtin}
+        packages = {}
+        for kind, entry in sorted(self._entry_points().items()):
+            if kind in self.builtin:
+                packages[kind] = entry.module.partition(".")[0]
+        return packages
 
     def lookup(self, kind: str) -> type[T]:
         """The class of a kind; raises ConfigError if it is unknown or unusable."""
-        if known := self.builtin.get(kind) or self.admitted.get(kind):
-            return known
+        if kind in self.builtin:
+            return self.builtin[kind]
+        if kind in self.admitted:
+            return self.admitted[kind]
         if is_reference(kind):
             return self._checked(kind, loaded_class(kind))
+
         entries = self._entry_points()
         if kind not in entries:
             raise unknown(self.family.removesuffix("s"), kind, [*self.builtin, *entries])
@@ -64,16 +71,19 @@ class Registry(Generic[T]):
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
         """Construct a component from a table with its `kind`; `also` is as in `read_fields`."""
-        if not isinstance(kind := table.get("kind"), str):
+        kind = table.get("kind")
+        if not isinstance(kind, str):
             hint = f"choose from {', '.join(self.kinds())}"
             if "kind" not in table:
                 raise ConfigError(f"kind is missing; {hint}", key="kind", code="missing")
             raise invalid("kind", kind, "must be a string", hint, code="wrong-type")
+
         parameters = {key: value for key, value in table.items() if key != "kind"}
         component = self.lookup(kind)
+        table_name = self.family.removesuffix("s")
         with error_context(f"(kind {kind!r})"):
             try:
-                return read_fields(component, parameters, ["kind", *also], self.family[:-1])
+                return read_fields(component, parameters, also=["kind", *also], name=table_name)
             except ValueError as error:  # a plug-in may raise this instead of ConfigError
                 raise ConfigError(str(error)) from error
 
@@ -87,27 +97,30 @@ class Registry(Generic[T]):
 
     def with_defaults(self, table: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
         """Add the `known` values of parameters that are unset and have no default."""
-        if not isinstance(kind := table.get("kind"), str):
+        kind = table.get("kind")
+        if not isinstance(kind, str):
             return dict(table)  # `read` raises the error
-        missing = {
-            field.name: known[field.name]
-            for field in fields(self.lookup(kind))  # type: ignore[arg-type]
-            if field.name in known
-            and (field.default is MISSING or field.default is None)
-            and field.default_factory is MISSING
-        }
-        return {**missing, **table}
+
+        defaults = {}
+        for field in fields(self.lookup(kind)):  # type: ignore[arg-type]
+            has_value = field.default is not MISSING and field.default is not None
+            has_factory = field.default_factory is not MISSING
+            if field.name in known and not has_value and not has_factory:
+                defaults[field.name] = known[field.name]
+        return {**defaults, **table}
 
     def write(self, component: T) -> dict[str, Any]:
         """Convert a component to a table for `read`, including its defaults."""
         return {"kind": self.kind_of(component), **write_fields(component)}
 
     def kind_of(self, component: T) -> str:
+        """The kind of a component's class; raises ConfigError if the class is not registered."""
         # Entry points come last, because reading them is slow.
         for kind, known in (self.builtin | self.admitted).items():
             if type(component) is known:
                 return kind
-        if (reference := reference_of(component)) is not None:
+        reference = reference_of(component)
+        if reference is not None:
             return reference
         for kind in self._entry_points():
             with suppress(ConfigError):  # an unrelated plug-in may be broken
@@ -136,45 +149,62 @@ def has_shortcut(component: type, method: str, shortcut: str) -> bool:
 
     The shortcut is ignored if a subclass overrides only one of the two, since they may disagree.
     """
-    first, second = (
-        next((base for base in component.__mro__ if name in vars(base)), None)
-        for name in (method, shortcut)
-    )
-    return first is not None and first is second
+    for base in component.__mro__:
+        defines_method = method in vars(base)
+        defines_shortcut = shortcut in vars(base)
+        if defines_method or defines_shortcut:
+            return defines_method and defines_shortcut
+    return False
 
 
 def replaces_only(component: type, method: str, other: str) -> bool:
     """Return True if a subclass overrides `method` but inherits the related method `other`."""
-    defining = [base for base in component.__mro__ if method in vars(base) or other in vars(base)]
-    return any(other in vars(base) for base in defining) and other not in vars(defining[0])
+    is_overridden = False
+    for base in component.__mro__:
+        if other in vars(base):
+            return is_overridden
+        if method in vars(base):
+            is_overridden = True
+    return False
 
 
 def _check_fields(component: type[Any]) -> None:
     """Raise ConfigError if a subclass sets a parameter in a way that dataclasses ignore."""
-    declared = get_annotations(component) if "__dataclass_fields__" in vars(component) else {}
-    slots = vars(component).get("__slots__", ())
-    for name in (field.name for field in fields(component)):
-        if name in vars(component) and name not in declared and name not in slots:
+    attributes = vars(component)
+    is_decorated = "__dataclass_fields__" in attributes
+    declared = get_annotations(component) if is_decorated else {}
+    slots = attributes.get("__slots__", ())
+    for field in fields(component):
+        name = field.name
+        if name in attributes and name not in declared and name not in slots:
             raise ConfigError(
-                f"{name} = {vars(component)[name]!r} has no effect; annotate it as "
+                f"{name} = {attributes[name]!r} has no effect; annotate it as "
                 f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)"
             )
 
 
 def _check_methods(component: type[Any], protocol: type[Any]) -> None:
     """Raise ConfigError unless the class implements the protocol with matching signatures."""
-    interface = f"{protocol.__module__.partition('._')[0]}.{protocol.__name__}"
-    present = {field.name for field in fields(component)}.union(*map(vars, component.__mro__))
-    for name, method in vars(protocol).items():
+    public_module, _, _ = protocol.__module__.partition("._")
+    interface = f"{public_module}.{protocol.__name__}"
+    members = {field.name for field in fields(component)}
+    for base in component.__mro__:
+        members.update(vars(base))
+
+    for name, required in vars(protocol).items():
         if name.startswith("_") and name != "__call__":
             continue
-        if name not in present:
+        if name not in members:
             raise ConfigError(f"the class lacks {name}, which {interface} requires", code="missing")
-        own = getattr(component, name, None)
-        if isinstance(method, FunctionType) and isinstance(own, FunctionType):
+        defined = getattr(component, name, None)
+        if isinstance(required, FunctionType) and isinstance(defined, FunctionType):
             try:
-                signature(own).bind(*signature(method).parameters)
+                signature(defined).bind(*signature(required).parameters)
             except TypeError as error:
-                found, wanted = (", ".join(signature(each).parameters) for each in (own, method))
-                message = f"the class defines {name}({found}), but {interface} requires"
-                raise ConfigError(f"{message} {name}({wanted})", code="mismatch") from error
+                actual = ", ".join(signature(defined).parameters)
+                expected = ", ".join(signature(required).parameters)
+                message = (
+                    f"the class defines {name}({actual}), but {interface} requires "
+                    f"{name}({expected})"
+                )
+                raise ConfigError(message, code="mismatch") from error

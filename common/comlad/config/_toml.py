@@ -42,16 +42,17 @@ def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict
     """Return a copy of the tables with each `table.key=value` assignment applied."""
     result = deepcopy(tables)
     for assignment in assignments:
-        (*names, last), value = parse_assignment(assignment)
+        keys, value = parse_assignment(assignment)
         table = result
-        for name in names:
+        for name in keys[:-1]:
+            # preset = "NAME" is short for preset = { kind = "NAME" }.
             if name == "preset" and isinstance(table.get(name), str):
                 table[name] = {"kind": table[name]}
             table = table.setdefault(name, {})
             if not isinstance(table, dict):
                 message = f"--set {assignment}: {name} is not a table; set {name}=VALUE instead"
                 raise ConfigError(message, key="--set", code="wrong-type")
-        table[last] = value
+        table[keys[-1]] = value
     return result
 
 
@@ -59,7 +60,8 @@ def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
     """Split `table.key=value` into keys and a value; invalid TOML is read as a string."""
     path, equals, text = assignment.partition("=")
     keys = tuple(path.strip().split("."))
-    require(bool(equals) and all(keys), "--set", assignment, "must have the form TABLE.KEY=VALUE")
+    is_valid = equals != "" and all(keys)
+    require(is_valid, "--set", assignment, "must have the form TABLE.KEY=VALUE")
     try:
         return keys, tomllib.loads(f"value = {text}")["value"]
     except ValueError:
