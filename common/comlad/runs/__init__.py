@@ -1,6 +1,7 @@
 """The results of a run: per-round records, running totals, the live status and the final summary.
 
-`comlad_server` writes the files in a run directory, and `RunReader` reads them.
+`comlad_server` writes the files in a run directory, and `RunReader` reads them. Read _records.py
+first, which defines the record of one round, and then _totals.py, which sums these records.
 """
 
 from comlad.runs._bytes import (

@@ -5,6 +5,7 @@ one device, all its bytes count for that device. Otherwise, each device's own se
 counts for the device, and the shared remainder counts for the stream.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from enum import IntEnum
@@ -30,6 +31,8 @@ class Layer(IntEnum):
 
 
 class Traffic(NamedTuple):
+    """The counters of a network interface, including all headers."""
+
     up_bytes: int
     down_bytes: int
     up_packets: int
@@ -53,13 +56,18 @@ DeviceBytes = Mapping[str, Mapping[str, list[int]]]
 T = TypeVar("T")
 _Stream = tuple[int, ...]
 
-_DIRECTIONS, _LAYERS = tuple(Direction), tuple(Layer)  # much faster to iterate over than enums
+# Tuples are much faster to iterate over than enums.
+_DIRECTIONS = tuple(Direction)
+_LAYERS = tuple(Layer)
 _NAMES = tuple(layer.name.lower() for layer in Layer)  # in result files
 # These layers come from operating system counters, which may be unavailable.
 _MEASURED = (Layer.TCP, Layer.LINK)
 # The counts that `overhead` needs. Packets are counted only at the link layer, and the
 # bytes that devices claim to have retransmitted only for the uplink.
 _FRAMING = ("messages", "frames", "packets", "retransmitted")
+# The positions in `_FRAMING`.
+_MESSAGES = 0
+_FRAMES = 1
 _PACKETS = 2
 _RETRANSMITTED = 3
 
@@ -69,7 +77,7 @@ _GRPC_PREFIX = 5
 _FRAME_HEADER = 9
 # The largest frames that the server and a device accept, by direction. Flow control may divide a
 # message into more frames than its size requires.
-_MAX_FRAME = 2**14, 2**22
+_MAX_FRAME = (2**14, 2**22)
 
 
 class MessageCounter(Protocol):
@@ -92,7 +100,9 @@ class ByteCount:
     def __init__(self, devices: int) -> None:
         shape = len(_DIRECTIONS), len(_LAYERS)
         self._by_device = np.zeros((*shape, devices), np.int64)
-        self._by_stream = defaultdict[_Stream, NDArray[np.int64]](lambda: np.zeros(shape, np.int64))
+        self._by_stream: dict[_Stream, NDArray[np.int64]] = defaultdict(
+            lambda: np.zeros(shape, np.int64)
+        )
         self._measured: dict[Layer, set[_Stream]] = {layer: set() for layer in _MEASURED}
         self._incomplete: set[Layer] = set()
         self._framing = [[0] * len(_FRAMING) for _ in _DIRECTIONS]
@@ -117,25 +127,31 @@ class ByteCount:
         `size` is the size of the whole message, `payload` is the payload that the devices share,
         and `parts` are the devices' own sections.
         """
+        frames = math.ceil((size + _GRPC_PREFIX) / _MAX_FRAME[direction])
         framing = self._framing[direction]
-        counts = self._by_device[int(direction)]
-        framing[0] += len(streams)
-        framing[1] += len(streams) * -(-(size + _GRPC_PREFIX) // _MAX_FRAME[direction])
+        framing[_MESSAGES] += len(streams)
+        framing[_FRAMES] += len(streams) * frames
+
         # Updating a single element is faster through a memoryview than through numpy.
-        payloads = counts[0].data
-        sizes = counts[1].data
+        # Plain integers are also faster indices than enums.
+        counts = self._by_device[int(direction)]
+        payloads = counts[0].data  # Layer.PAYLOAD
+        sizes = counts[1].data  # Layer.MESSAGE
         if len(streams[0]) == 1:  # all bytes count for the only device
-            payload += sum([part.payload_bytes for part in parts])
+            total_payload = payload + sum([part.payload_bytes for part in parts])
             for (device,) in streams:
-                payloads[device] += payload
+                payloads[device] += total_payload
                 sizes[device] += size
             return
+
+        shared_size = size - sum([part.bytes for part in parts])
         for stream in streams:
             for part in parts:
-                payloads[stream[part.slot]] += part.payload_bytes
-                sizes[stream[part.slot]] += part.bytes
+                device = stream[part.slot]
+                payloads[device] += part.payload_bytes
+                sizes[device] += part.bytes
             self.add(direction, Layer.PAYLOAD, stream, payload)
-            self.add(direction, Layer.MESSAGE, stream, size - sum([part.bytes for part in parts]))
+            self.add(direction, Layer.MESSAGE, stream, shared_size)
 
     def add_tcp(self, stream: _Stream, counts: tuple[int, int] | None) -> None:
         """Count a connection's (up, down) bytes. None removes the TCP layer from the whole run."""
@@ -143,8 +159,9 @@ class ByteCount:
             self._incomplete.add(Layer.TCP)
             return
         self._measured[Layer.TCP].add(stream)
-        self.add(Direction.UP, Layer.TCP, stream, counts[0])
-        self.add(Direction.DOWN, Layer.TCP, stream, counts[1])
+        up, down = counts
+        self.add(Direction.UP, Layer.TCP, stream, up)
+        self.add(Direction.DOWN, Layer.TCP, stream, down)
 
     def add_link(self, devices: _Stream, traffic: Traffic | None) -> None:
         """Count a network interface's traffic. None removes the link layer from the whole run."""
@@ -165,20 +182,29 @@ class ByteCount:
     def to_json(self) -> dict[str, Any]:
         """The keys about bytes in a line of rounds.jsonl."""
         totals = self.totals()
-        framing = self.framing() if "tcp" in totals["up"] else {}
-        shares = {"devices": self.by_device(), "streams": self.by_stream()}
-        return {"bytes": totals, **shares, "framing": framing}
+        return {
+            "bytes": totals,
+            "devices": self.by_device(),
+            "streams": self.by_stream(),
+            "framing": self.framing() if "tcp" in totals["up"] else {},
+        }
 
     def totals(self) -> Bytes:
         """The total of each direction and layer that was counted completely."""
-        sums = sum(self._by_stream.values(), self._by_device.sum(axis=2))
+        sums = self._by_device.sum(axis=2)
+        for shared in self._by_stream.values():
+            sums += shared
         return _by_name(self._complete_layers(), sums.tolist())
 
     def by_device(self) -> DeviceBytes:
         """The bytes of each device, for the layers at which no devices share a connection."""
-        shared = {x for x in _MEASURED if any(len(stream) > 1 for stream in self._measured[x])}
-        layers = [layer for layer in self._complete_layers() if layer not in shared]
-        return _by_name(layers, self._by_device[:, : max(layers) + 1].tolist())
+        layers = []
+        for layer in self._complete_layers():
+            is_shared = any(len(stream) > 1 for stream in self._measured.get(layer, ()))
+            if not is_shared:
+                layers.append(layer)
+        counts = self._by_device[:, : max(layers) + 1]  # unused layers are slow to convert
+        return _by_name(layers, counts.tolist())
 
     def by_stream(self) -> list[dict[str, Any]]:
         """The bytes that the devices of a stream, or of a network interface, share."""
@@ -189,7 +215,8 @@ class ByteCount:
 
     def framing(self) -> dict[str, dict[str, int]]:
         """The number of gRPC messages, HTTP/2 frames, IP packets and retransmitted bytes."""
-        up, down = (dict(zip(_FRAMING, row, strict=True)) for row in self._framing)
+        up = dict(zip(_FRAMING, self._framing[Direction.UP], strict=True))
+        down = dict(zip(_FRAMING, self._framing[Direction.DOWN], strict=True))
         del down["retransmitted"]
         return {"up": up, "down": down}
 
@@ -215,22 +242,26 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
     for direction, layers in counts.items():
         if "tcp" not in layers:
             continue
-        messages, frames, packets, lost = (framing[direction].get(name, 0) for name in _FRAMING)
-        prefix = _GRPC_PREFIX * messages
-        headers = _FRAME_HEADER * frames
-        measured = layers["tcp"] - lost
-        result[direction] = parts = {
+        framing_counts = framing[direction]
+        messages = framing_counts.get("messages", 0)
+        retransmitted = framing_counts.get("retransmitted", 0)
+        prefix_bytes = _GRPC_PREFIX * messages
+        header_bytes = _FRAME_HEADER * framing_counts.get("frames", 0)
+        measured = layers["tcp"] - retransmitted
+
+        causes = {
             "messages": messages,
-            "grpc_prefix": prefix,
-            "http2_frames": headers,
-            "rest": measured - layers["message"] - prefix - headers,
+            "grpc_prefix": prefix_bytes,
+            "http2_frames": header_bytes,
+            "rest": measured - layers["message"] - prefix_bytes - header_bytes,
             "estimated": ["http2_frames", "rest"],
         }
         if direction == "up":
-            parts["retransmitted"] = lost
+            causes["retransmitted"] = retransmitted
         if "link" in layers:
-            parts["packets"] = packets
-            parts["packet_headers"] = layers["link"] - measured
+            causes["packets"] = framing_counts.get("packets", 0)
+            causes["packet_headers"] = layers["link"] - measured
+        result[direction] = causes
     return result
 
 
@@ -238,22 +269,33 @@ def alike_streams(
     streams: Sequence[_Stream], sizes: Sequence[Hashable]
 ) -> Sequence[Sequence[_Stream]]:
     """Group streams with equal message sizes for `add_message`; `sizes` is indexed by device."""
-    if len(set(sizes)) == len(set(map(len, streams))) == 1:  # as in most rounds
+    has_one_size = len(set(sizes)) == 1
+    if has_one_size and len(set(map(len, streams))) == 1:  # as in most rounds
         return [streams]
-    groups = defaultdict[Hashable, list[_Stream]](list)
+
+    groups: dict[Hashable, list[_Stream]] = defaultdict(list)
     for stream in streams:
-        groups[len(stream), itemgetter(*stream)(sizes)].append(stream)
+        device_sizes = itemgetter(*stream)(sizes)
+        groups[len(stream), device_sizes].append(stream)
     return list(groups.values())
 
 
 def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[str, T]]:
-    up, down = ({_NAMES[layer]: row[layer] for layer in layers} for row in values)
-    return {"up": up, "down": down}
+    """Convert values that are indexed by direction and layer to dictionaries with their names."""
+    up, down = values
+    return {
+        "up": {_NAMES[layer]: up[layer] for layer in layers},
+        "down": {_NAMES[layer]: down[layer] for layer in layers},
+    }
 
 
 def readable_bytes(count: float) -> str:
     """Format a byte count with a decimal unit and three digits, such as "1.32 MB"."""
-    for unit, size in BYTE_UNITS.items():
-        if count < 999.5 * size or unit == "TB":
-            break
-    return f"{count:.0f} B" if unit == "B" else f"{count / size:#.3g} {unit}".replace(". ", " ")
+    # From 999.5, three digits would round to 1000.
+    fitting_units = (unit for unit, size in BYTE_UNITS.items() if count < 999.5 * size)
+    unit = next(fitting_units, "TB")
+    if unit == "B":
+        return f"{count:.0f} B"
+    # "#" keeps trailing zeros, but also the point of "132.".
+    number = f"{count / BYTE_UNITS[unit]:#.3g}".removesuffix(".")
+    return f"{number} {unit}"

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import trimmed_averages
-from comlad.config import PositiveInt, Validated, require
+from comlad.config import PositiveInt, Validated, invalid, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import Data, Objective, Problem, Trigger
@@ -68,15 +68,17 @@ class Evaluation(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        valid = not isinstance(self.samples, int) or self.samples >= 1
-        require(valid, "samples", self.samples, 'must be at least 1 or "all"')
-        is_one = self.minimize is None or self.maximize is None
-        require(is_one, "maximize", self.maximize, "cannot be combined with minimize")
-        require((self.min_delta or 0) >= 0, "min_delta", self.min_delta, "must be at least 0")
+        if isinstance(self.samples, int):
+            require(self.samples >= 1, "samples", self.samples, 'must be at least 1 or "all"')
+        if self.minimize is not None and self.maximize is not None:
+            raise invalid("maximize", self.maximize, "cannot be combined with minimize")
+        if self.min_delta is not None:
+            require(self.min_delta >= 0, "min_delta", self.min_delta, "must be at least 0")
+
         for key, value in (("patience", self.patience), ("min_delta", self.min_delta)):
-            valid = value is None or bool(self.monitored)
-            hint = 'add minimize = "held_out_loss"'
-            require(valid, key, value, "requires minimize or maximize", hint, code="missing")
+            if value is not None and not self.monitored:
+                hint = 'add minimize = "held_out_loss"'
+                raise invalid(key, value, "requires minimize or maximize", hint, code="missing")
 
     @property
     def monitored(self) -> str | None:
@@ -84,6 +86,7 @@ class Evaluation(Validated):
         return self.minimize or self.maximize
 
     def resolved(self, objective: Objective) -> "Evaluation":
+        """Fill in the defaults of `every`, `samples` and `distances`."""
         every = self.every or objective.evaluation_every
         samples = self.samples or objective.evaluation_samples
         distances = self.distances or self.every or _DISTANCES
@@ -110,8 +113,10 @@ class Evaluation(Validated):
         if "sizes" not in data.train:
             message = "samples cannot be used because this problem has no samples; remove the key"
             raise ConfigError(message, key="samples", code="conflict")
-        counts = [int(data.train["sizes"].sum()), *map(len, data.held_out.values())]
-        if max(counts) <= self.samples:
+
+        training_count = int(data.train["sizes"].sum())
+        held_out_count = max((len(array) for array in data.held_out.values()), default=0)
+        if max(training_count, held_out_count) <= self.samples:
             return whole
         rng = run_generator(seed, RandomStream.EVALUATION)
         return problem.objective(data.sampled(self.samples, rng))
@@ -125,21 +130,30 @@ class Estimates(NamedTuple):
 
 
 def finite(number: float) -> float | None:
+    """The number, or None if it is NaN or infinite, which JSON cannot represent."""
     return number if math.isfinite(number) else None
 
 
 def describe_metrics(metrics: Metrics, digits: int = 4) -> list[str]:
     """Format each metric as "NAME VALUE", with the training and held-out losses first."""
-    names = sorted(metrics, key=lambda name: (name != "loss", name != "held_out_loss"))
-    values = (math.nan if (value := metrics[name]) is None else value for name in names)
-    return [f"{name} {value:.{digits}g}" for name, value in zip(names, values, strict=True)]
+    losses = [name for name in ("loss", "held_out_loss") if name in metrics]
+    others = [name for name in metrics if name not in losses]
+    texts = []
+    for name in losses + others:
+        value = metrics[name]
+        if value is None:
+            value = math.nan
+        texts.append(f"{name} {value:.{digits}g}")
+    return texts
 
 
 def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
     """Put `loss` and `accuracy` at the top level, and any other metrics under `metrics`."""
     result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL if name in metrics}
     others = {name: value for name, value in metrics.items() if name not in _TOP_LEVEL}
-    return result | {"metrics": others} if others else result
+    if others:
+        result["metrics"] = others
+    return result
 
 
 def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
@@ -168,7 +182,7 @@ class SiteEvaluation(NamedTuple):
 
     def combined(self) -> dict[str, float]:
         """The combined value of each metric that enough devices have reported."""
-        by_name = defaultdict[str, dict[int, float]](dict)
+        by_name: dict[str, dict[int, float]] = defaultdict(dict)
         for device, metrics in self.reports.items():
             for name, value in metrics.items():
                 by_name[name][device] = value
@@ -177,12 +191,17 @@ class SiteEvaluation(NamedTuple):
 
     def mean(self, values: Mapping[int, float], expected: Collection[int]) -> float | None:
         """The trimmed mean of one number per device; None if there are too few."""
-        silent = sum(device not in values for device in expected)
-        if len(values) + (silent if silent <= self.f else 0) <= 2 * self.f:
+        silent = [device for device in expected if device not in values]
+        count = len(values)
+        if len(silent) <= self.f:
+            count += len(silent)
+        if count <= 2 * self.f:
             return None
-        rows = [{"": values[device]} for device in sorted(values)]
+
+        rows = [{"value": values[device]} for device in sorted(values)]
+        weights = np.ones(len(rows), np.int64)
         with np.errstate(over="ignore", invalid="ignore"):
-            (mean,) = trimmed_averages(rows, np.ones(len(rows), np.int64), self.f).values()
+            mean = trimmed_averages(rows, weights, self.f)["value"]
         assert isinstance(mean, float)
         return finite(mean)
 

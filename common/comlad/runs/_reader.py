@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from comlad.config import error_context, read_toml, unreadable
 from comlad.errors import ConfigError, RoundError
@@ -22,9 +22,9 @@ class RunReader:
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
         self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it exists
         self.totals = Totals(0)
-        self._position = 0
+        self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
-        self._is_written = False
+        self._has_writer = False
 
     def read(self) -> Iterator[RoundRecord]:
         """Add each new, completely written round to `totals`, and yield it; raises ConfigError.
@@ -35,46 +35,71 @@ class RunReader:
         file = self.directory / "rounds.jsonl"
         with reading(file), file.open("rb") as lines:
             # The order matters: a run writes its last round, then its summary, and then unlocks.
-            self._is_written = _is_locked(file)
-            earlier = self.summary
+            self._has_writer = _is_locked(file)
+            previous_summary = self.summary
             self.summary = read_summary(self.directory)
             self.experiment = read_toml(self.directory / "experiment.toml")
-            lines.seek(self._position - len(self._last_line))
-            continues = self._position and lines.readline() == self._last_line
-            if not continues or earlier not in (None, self.summary):
-                self._position = lines.seek(0)
+
+            summary_changed = previous_summary is not None and previous_summary != self.summary
+            if not self._seek_to_new_lines(lines) or summary_changed:
+                lines.seek(0)
+                self._position = 0
                 self._last_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
-            while (line := lines.readline()).endswith(b"\n"):
+
+            for line in lines:
+                if not line.endswith(b"\n"):  # it is still being written
+                    break
                 text = line if self.summary is None else _without_device_bytes(line)
                 with error_context(f"{file}:"):
                     record = RoundRecord.from_json(json.loads(text))
                 self.totals.add(record)
-                self._position = self._position + len(line)
+                self._position += len(line)
                 self._last_line = line
                 yield record
+
         if self.summary is not None:
-            with reading(self.directory / "summary.json"):
-                self.totals.device_bytes, rounds = self.summary["devices"], self.summary["rounds"]
-                # Only the summary has the reports on the final model.
-                self.totals.sites = self.summary.get("sites", {})
-                for device, claim in self.summary.get("claimed", {}).items():
-                    self.totals.claimed[int(device)] = claim
-                if "unfinished" in self.summary:  # these rounds have no lines
-                    self.totals.bytes = self.summary["bytes"]
-            # A stopped run may have been unable to write its last line.
-            if (found := self.totals.rounds) < rounds and "stopped" not in self.summary:
-                message = f"{file} has only {found} of the {rounds} rounds in summary.json"
-                raise ConfigError(message, code="mismatch")
+            self._add_summary(self.summary, file)
+
+    def _seek_to_new_lines(self, lines: BinaryIO) -> bool:
+        """Seek past the last line that was read; return False if there is none or it changed."""
+        if self._position == 0:
+            return False
+        lines.seek(self._position - len(self._last_line))
+        return lines.readline() == self._last_line
+
+    def _add_summary(self, summary: Mapping[str, Any], rounds_file: Path) -> None:
+        """Complete the totals from summary.json, and check that no round is missing."""
+        totals = self.totals
+        with reading(self.directory / "summary.json"):
+            totals.device_bytes = summary["devices"]
+            rounds = summary["rounds"]
+            # Only the summary has the reports on the final model.
+            totals.sites = summary.get("sites", {})
+            for device, claim in summary.get("claimed", {}).items():
+                totals.claimed[int(device)] = claim
+            if "unfinished" in summary:  # these rounds have no lines
+                totals.bytes = summary["bytes"]
+
+        # A stopped run may have been unable to write its last line.
+        if totals.rounds < rounds and "stopped" not in summary:
+            message = (
+                f"{rounds_file} has only {totals.rounds} of the {rounds} rounds in summary.json"
+            )
+            raise ConfigError(message, code="mismatch")
 
     def rows(self) -> list[dict[str, float]]:
         """Read a whole run as `Totals.row`, with the site metrics in the row of their model."""
-        rows: dict[int, dict[str, float]] = {}
+        rows: dict[int, dict[str, float]] = {}  # by the number of closed rounds
         for record in self.read():
-            rows.get(record.round, {}).update(site_metrics(record.sites))
+            # The site metrics of a round describe the model that the previous round produced.
+            if record.round in rows:
+                rows[record.round].update(site_metrics(record.sites))
             rows[record.round + 1] = self.totals.row(record)
-        if sites := self.totals.sites:
-            rows.get(sites["rounds"], {}).update(site_metrics(sites["metrics"]))
+
+        latest = self.totals.sites
+        if latest and latest["rounds"] in rows:
+            rows[latest["rounds"]].update(site_metrics(latest["metrics"]))
         return list(rows.values())
 
     def ended(self) -> dict[str, Any]:
@@ -88,7 +113,7 @@ class RunReader:
         """The status of the run, without the fields that only a live server knows."""
         if self.summary is None:
             state = RunState.TRAINING
-            reason = "" if self._is_written else "the run was killed"
+            reason = "" if self._has_writer else "the run was killed"
         else:
             state = RunState.FINISHED
             reason = self.summary.get("stopped", "")
@@ -97,12 +122,13 @@ class RunReader:
         if reason:
             has_diverged = self.totals.metrics.get("loss", 0.0) is None
             state = RunState.FAILED if has_diverged else RunState.STOPPED
-        return RunStatus.of(self.totals, name, rounds, state, reason)
+        return RunStatus.of(self.totals, name=name, rounds=rounds, state=state, reason=reason)
 
 
 def read_summary(directory: Path) -> dict[str, Any] | None:
     """The contents of a run's summary.json; None if the run has not ended."""
-    with reading(file := directory / "summary.json"):
+    file = directory / "summary.json"
+    with reading(file):
         try:
             return dict(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
@@ -138,9 +164,11 @@ def reading(path: Path) -> Iterator[None]:
 
 
 def _without_device_bytes(line: bytes) -> bytes:
+    """Cut the key "devices" out of a line of rounds.jsonl without parsing the line."""
     # The key cannot be inside a string, where quotes are escaped.
     before, _, rest = line.partition(b', "devices": {')
-    return before + rest.partition(b"}}")[2]
+    _, _, after = rest.partition(b"}}")
+    return before + after
 
 
 def _is_locked(file: Path) -> bool:

@@ -21,13 +21,24 @@ from comlad.steps import blocks
 # the time from the broadcast to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
 
-# The fields of `Participation` that a line has under their own names, by their form: sets of device
-# ids, a round number by device id, and a count by device id under the key "claimed".
-_SETS = "missing", "excluded", "sent", "pending", "recovered"
-_ROUNDS = "arrived", "too_late"
-_CLAIMS = "samples", "held_out", "steps"
+# The fields of `Participation` with a count by device ID. A line has them under the key "claimed".
+_CLAIMS = ("samples", "held_out", "steps")
+# All fields of `Participation` that contain device IDs, as elements or as keys.
+_DEVICE_FIELDS = (
+    "missing",
+    "excluded",
+    "sent",
+    "pending",
+    "recovered",
+    "arrived",
+    "too_late",
+    *_CLAIMS,
+    "rejected",
+    "reports",
+    "participants",
+)
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
-_OPTIONAL = "decode_failed", "stops_early", "sites", "framing", "replies", "phases"
+_OPTIONAL = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
 
 
 class Finding(NamedTuple):
@@ -35,8 +46,10 @@ class Finding(NamedTuple):
 
     device: int
     round: int
-    # The reply differs from the recomputed one; a lookback found a wrong reply; the device did not
-    # send its estimator state; it shares its key with an excluded device.
+    # "wrong": the reply differs from the recomputed one.
+    # "earlier": a lookback found a wrong reply.
+    # "unanswered": the device did not send its estimator state.
+    # "key": the device shares its key with an excluded device.
     kind: Literal["wrong", "earlier", "unanswered", "key"]
     reason: str
     out: bool = True  # the device is excluded from the run as a result
@@ -56,6 +69,8 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AuditRecord:
+    """The audits of one round, and the digests with which the round can be verified later."""
+
     audited: tuple[int, ...]  # the devices whose replies were recomputed
     findings: tuple[Finding, ...]  # after a restart, this includes those of repeated rounds
     state_bytes: int  # the size of the estimator states that devices sent for the audits
@@ -63,10 +78,13 @@ class AuditRecord:
     replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
 
     def to_json(self) -> dict[str, Any]:
-        caught = [finding._asdict() for finding in self.findings]
-        optional = _non_empty({"caught": caught, "state_bytes": self.state_bytes})
-        digests = {"model": self.model_sha256, "replies": list(self.replies_sha256)}
-        return {"audited": list(self.audited), **optional, "sha256": digests}
+        line: dict[str, Any] = {"audited": list(self.audited)}
+        if self.findings:
+            line["caught"] = [finding._asdict() for finding in self.findings]
+        if self.state_bytes:
+            line["state_bytes"] = self.state_bytes
+        line["sha256"] = {"model": self.model_sha256, "replies": list(self.replies_sha256)}
+        return line
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord | None":
@@ -74,8 +92,14 @@ class AuditRecord:
         if "audited" not in line:
             return None
         findings = tuple(Finding(**finding) for finding in line.get("caught", ()))
-        digests = line["sha256"]["model"], tuple(line["sha256"]["replies"])
-        return cls(tuple(line["audited"]), findings, line.get("state_bytes", 0), *digests)
+        digests = line["sha256"]
+        return cls(
+            audited=tuple(line["audited"]),
+            findings=findings,
+            state_bytes=line.get("state_bytes", 0),
+            model_sha256=digests["model"],
+            replies_sha256=tuple(digests["replies"]),
+        )
 
 
 class RollbackRecord(NamedTuple):
@@ -90,12 +114,15 @@ class RollbackRecord(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        devices = f"device{'s' * (len(self.devices) > 1)} {write_ids(self.devices)}"
+        noun = "devices" if len(self.devices) > 1 else "device"
+        devices = f"{noun} {write_ids(self.devices)}"
         if self.restored is None:
             outcome = f"the model has no wrong update from {devices}"
             return f"no rollback in round {self.round}: {outcome}"
-        cause = f"which has the first wrong update from {devices}"
-        if not self.found:
+
+        if self.found:
+            cause = f"which has the first wrong update from {devices}"
+        else:
             cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
         action = f"rolled back {self.discarded:,} rounds in round {self.round}"
         return f"{action}, to before round {self.restored}, {cause}"
@@ -135,42 +162,66 @@ class Participation:
         return answered.difference(self.missing, self.pending, self.rejected)
 
     def to_json(self) -> dict[str, Any]:
-        line = {"missing": sorted(self.missing), "rejected": _with_string_keys(self.rejected)}
+        """The keys about participation in a line of rounds.jsonl."""
+        line: dict[str, Any] = {}
+        if self.participants is not None:
+            line["participants"] = list(self.participants)
+        line["missing"] = sorted(self.missing)
+        line["rejected"] = _with_string_keys(self.rejected)
+
         claims = {key: _with_string_keys(getattr(self, key)) for key in _CLAIMS}
-        claims["reports"] = {str(i): self.reports[i]._asdict() for i in sorted(self.reports)}
+        reports = {device: report._asdict() for device, report in self.reports.items()}
+        claims["reports"] = _with_string_keys(reports)
         optional = {
-            **{key: sorted(getattr(self, key)) for key in _SETS},
-            **{key: _with_string_keys(getattr(self, key)) for key in _ROUNDS},
+            "excluded": sorted(self.excluded),
+            "sent": sorted(self.sent),
+            "pending": sorted(self.pending),
+            "recovered": sorted(self.recovered),
+            "arrived": _with_string_keys(self.arrived),
+            "too_late": _with_string_keys(self.too_late),
             "max_staleness": self.max_staleness,
             "attack_sees_cache": self.attack_sees_cache,
             "claimed": _non_empty(claims),
-            "rollback": self.rollback and self.rollback._asdict(),
         }
-        asked = {} if self.participants is None else {"participants": list(self.participants)}
-        return asked | line | _non_empty(optional) | (self.audit.to_json() if self.audit else {})
+        line.update(_non_empty(optional))
+
+        if self.rollback is not None:
+            line["rollback"] = self.rollback._asdict()
+        if self.audit is not None:
+            line.update(self.audit.to_json())
+        return line
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "Participation":
+        """Read a line of rounds.jsonl; raises KeyError if a required key is missing."""
         claimed = line.get("claimed", {})
-        values: dict[str, Any] = {key: frozenset(line[key]) for key in _SETS if key in line}
-        values |= {key: _with_int_keys(line[key]) for key in _ROUNDS if key in line}
-        values |= {key: _with_int_keys(claimed[key]) for key in _CLAIMS if key in claimed}
+        reports = claimed.get("reports", {})
         return cls(
-            missing=values.pop("missing"),  # required
-            rejected={int(device): str(why) for device, why in line["rejected"].items()},
+            missing=frozenset(line["missing"]),
+            rejected={int(device): str(reason) for device, reason in line["rejected"].items()},
+            recovered=frozenset(line.get("recovered", ())),
+            samples=_with_int_keys(claimed.get("samples", {})),
+            held_out=_with_int_keys(claimed.get("held_out", {})),
             participants=tuple(line["participants"]) if "participants" in line else None,
+            excluded=frozenset(line.get("excluded", ())),
             audit=AuditRecord.from_json(line),
             rollback=RollbackRecord(**line["rollback"]) if "rollback" in line else None,
+            steps=_with_int_keys(claimed.get("steps", {})),
             max_staleness=line.get("max_staleness", 0),
+            sent=frozenset(line.get("sent", ())),
+            arrived=_with_int_keys(line.get("arrived", {})),
+            pending=frozenset(line.get("pending", ())),
+            too_late=_with_int_keys(line.get("too_late", {})),
             attack_sees_cache=line.get("attack_sees_cache", False),
-            reports={int(i): SiteReport(**x) for i, x in claimed.get("reports", {}).items()},
+            reports={int(device): SiteReport(**report) for device, report in reports.items()},
             was_networked="phases" in line,
-            **values,
         )
 
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
+    """The outcome of round t, which turns the model x_t into x_{t+1}."""
+
     round: int  # t
     update_norm: float | None  # ‖x_{t+1} − x_t‖; None if it is not finite
     participation: Participation
@@ -188,13 +239,13 @@ class RoundRecord:
     phases: Mapping[str, float] = field(default_factory=dict)  # in seconds; empty if in-process
     sites: Mapping[str, float] = field(default_factory=dict)  # the combined site metrics of x_t
     stops_early: bool = False  # [evaluation] patience ends the run after this round
-    mismatched_builds: Mapping[int, str] = field(
-        default_factory=dict
-    )  # new builds that round differently
+    # The newly seen builds whose floating-point results differ from the server's, by device ID.
+    mismatched_builds: Mapping[int, str] = field(default_factory=dict)
     staleness: Mapping[int, int] = field(default_factory=dict)  # of each aggregated cached update
     simulated_seconds: float | None = None  # the simulated time at which the round closed
 
     def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
+        """The IDs out of `count` devices for each kind of reply; "stray" may repeat an ID."""
         return {
             "accepted": self.participation.accepted(count),
             "missing": self.participation.missing,
@@ -204,15 +255,20 @@ class RoundRecord:
 
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""
-        sites = {"sites": self.sites} if self.sites else {}
-        return {"round": self.round, **metrics_to_json(self.metrics), **sites}
+        progress = {"round": self.round, **metrics_to_json(self.metrics)}
+        if self.sites:
+            progress["sites"] = self.sites
+        return progress
 
     def to_json(self) -> dict[str, Any]:
         """The line of rounds.jsonl; empty optional keys are omitted."""
         line = {**self.progress(), "update_norm": self.update_norm}
         if self.skipped is not None:
             line["skipped"] = self.skipped
-        line |= self.participation.to_json() | {"bytes": self.bytes, "devices": self.device_bytes}
+        line.update(self.participation.to_json())
+        line["bytes"] = self.bytes
+        line["devices"] = self.device_bytes
+
         optional = {
             "suspects": list(self.suspects),
             "staleness": _with_string_keys(self.staleness),
@@ -220,15 +276,21 @@ class RoundRecord:
             "mismatched_builds": _with_string_keys(self.mismatched_builds),
             "streams": self.stream_bytes,
         }
-        line |= _non_empty(optional | {key: getattr(self, key) for key in _OPTIONAL})
+        for key in _OPTIONAL:
+            optional[key] = getattr(self, key)
+        line.update(_non_empty(optional))
+
         if self.simulated_seconds is not None:
             line["simulated_seconds"] = self.simulated_seconds
-        return {**line, "seconds": self.seconds}
+        line["seconds"] = self.seconds
+        return line
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
         """Read a record from a line of rounds.jsonl; raises KeyError if a key is missing."""
-        plain = *_OPTIONAL, "skipped", "seconds", "simulated_seconds"
+        verbatim_keys = (*_OPTIONAL, "skipped", "seconds", "simulated_seconds")
+        verbatim = {key: line[key] for key in verbatim_keys if key in line}
+        builds = line.get("mismatched_builds", {})
         return cls(
             round=line["round"],
             metrics=metrics_from_json(line),
@@ -238,13 +300,10 @@ class RoundRecord:
             device_bytes=line.get("devices", {}),
             stream_bytes=line.get("streams", []),
             suspects=tuple(line.get("suspects", ())),
-            stray=tuple((device, why) for device, why in line.get("stray", ())),
-            mismatched_builds={
-                int(device): str(build)
-                for device, build in line.get("mismatched_builds", {}).items()
-            },
+            stray=tuple((device, reason) for device, reason in line.get("stray", ())),
+            mismatched_builds={int(device): str(build) for device, build in builds.items()},
             staleness=_with_int_keys(line.get("staleness", {})),
-            **{key: line[key] for key in plain if key in line},
+            **verbatim,
         )
 
 
@@ -266,13 +325,27 @@ def measure_replies(
     distances: Mapping[int, float],
     stream_seconds: Mapping[tuple[int, ...], float],
 ) -> ReplyMeasures:
-    """Measure the accepted replies of N = `devices`; empty inputs mean not measured."""
-    seconds = {device: time for stream, time in stream_seconds.items() for device in stream}
-    return {
-        name: [finite(numbers.get(i, math.nan)) if i in accepted else None for i in range(devices)]
-        for name, numbers in (("distance", distances), ("seconds", seconds))
-        if numbers
-    }
+    """Arrange the measurements of a round's accepted replies by device.
+
+    Args:
+        devices: The number of devices in the run.
+        accepted: The devices whose reply was accepted.
+        distances: ‖v_i − g_t‖ by device; empty if it was not measured.
+        stream_seconds: The reply time by the devices of a stream; empty if it was not measured.
+    """
+    seconds: dict[int, float] = {}
+    for stream, time in stream_seconds.items():
+        for device in stream:
+            seconds[device] = time
+
+    measures = {}
+    for name, numbers in (("distance", distances), ("seconds", seconds)):
+        if numbers:
+            measures[name] = [
+                finite(numbers.get(device, math.nan)) if device in accepted else None
+                for device in range(devices)
+            ]
+    return measures
 
 
 def read_participation(
@@ -280,13 +353,14 @@ def read_participation(
 ) -> tuple[Participation, ...]:
     """Read the participation of the first `rounds` rounds of a rounds.jsonl file.
 
-    For an audited run, all rounds are read, because catching an attacker late adds rounds. A run
-    that stopped early may have fewer. Raises ConfigError if a line is invalid or missing.
+    For an audited run, all rounds are read, because a failed audit can add rounds. A run that
+    stopped early may have fewer. Raises ConfigError if a line is invalid or missing.
     """
     participation: list[Participation] = []
     stops_early = False
     for number, line in enumerate(lines):
-        if number >= rounds and not (participation and participation[-1].audit):
+        is_audited = bool(participation) and participation[-1].audit is not None
+        if number >= rounds and not is_audited:
             break
         try:
             record = RoundRecord.from_json(json.loads(line))
@@ -297,26 +371,38 @@ def read_participation(
             raise ConfigError(message, code="unreadable") from error
         participation.append(record.participation)
         stops_early = record.stops_early
-    if (found := len(participation)) < rounds and not stops_early:
-        hint = f"; add --set rounds={found} to replay only those" if found else ""
-        message = f"has only {found} of the experiment's {rounds} rounds{hint}"
+
+    recorded = len(participation)
+    if recorded < rounds and not stops_early:
+        message = f"has only {recorded} of the experiment's {rounds} rounds"
+        if recorded:
+            message += f"; add --set rounds={recorded} to replay only those"
         raise ConfigError(message, code="mismatch")
     return tuple(participation)
 
 
 def _check(record: RoundRecord, number: int, devices: int) -> None:
+    """Raise ValueError unless the record is round `number` of a run with this many devices."""
     if record.round != number:
         raise ValueError(f"expected round {number}, but found {record.round!r}")
+
     participation = record.participation
-    keys = *_SETS, *_ROUNDS, *_CLAIMS, "rejected", "reports", "participants"
-    for device in (device for key in keys for device in getattr(participation, key) or ()):
-        if not (type(device) is int and 0 <= device < devices):
-            raise ValueError(f"device ids must be from 0 to {devices - 1}, but one is {device!r}")
-    if type(staleness := participation.max_staleness) is not int or staleness < 0:
+    for key in _DEVICE_FIELDS:
+        ids = getattr(participation, key) or ()
+        for device in ids:
+            if type(device) is not int or not 0 <= device < devices:
+                message = f"device ids must be from 0 to {devices - 1}, but one is {device!r}"
+                raise ValueError(message)
+
+    staleness = participation.max_staleness
+    if type(staleness) is not int or staleness < 0:
         raise ValueError(f"max_staleness must be at least 0, but is {staleness!r}")
-    for count in (count for key in _CLAIMS for count in getattr(participation, key).values()):
-        if type(count) is not int or count < 1:
-            raise ValueError(f"a count of samples or steps must be at least 1, but is {count!r}")
+
+    for key in _CLAIMS:
+        for count in getattr(participation, key).values():
+            if type(count) is not int or count < 1:
+                message = f"a count of samples or steps must be at least 1, but is {count!r}"
+                raise ValueError(message)
 
 
 def model_sha256(model: NDArray[np.float64], buffers: ArrayLike = ()) -> str:

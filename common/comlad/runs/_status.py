@@ -25,9 +25,21 @@ Group = Literal[
     "reason",
 ]
 
-_CLAIM_FORMATS = dict(samples=",", held_out=",", round="", cut_short=",", mean_steps=".1f")
+# The format specification of each column of the group "claimed".
+_CLAIM_FORMATS = {
+    "samples": ",",
+    "held_out": ",",
+    "round": "",
+    "cut_short": ",",
+    "mean_steps": ".1f",
+}
+# The number of columns in the group "reported", and the length of their headings.
 _MAX_METRICS = 6
 _MAX_NAME = 20
+
+_HEADER_LINES = 2
+# The device ID of a row of totals.
+_NO_DEVICE = -1
 
 
 class RunState(StrEnum):
@@ -90,9 +102,14 @@ class RunStatus(NamedTuple):
     def of(
         cls, totals: Totals, name: str, rounds: int, state: RunState, reason: str
     ) -> "RunStatus":
-        findings = (Finding(**each) for each in totals.findings)
-        out = {each.device: each.description for each in findings if each.out}
-        rollbacks = (RollbackRecord(**each) for each in totals.rollbacks)
+        """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
+        findings = [Finding(**fields) for fields in totals.findings]
+        caught = {finding.device: finding.description for finding in findings if finding.out}
+        rollbacks = [RollbackRecord(**fields) for fields in totals.rollbacks]
+        devices = [
+            _device_status(totals, device, caught=caught.get(device, ""))
+            for device in range(totals.devices)
+        ]
         return cls(
             name=printable(name),
             state=state,
@@ -106,9 +123,9 @@ class RunStatus(NamedTuple):
             phases=dict(totals.phases),
             bytes=totals.bytes,
             faults=totals.faults,
-            devices=tuple(_device_status(totals, i, out.get(i, "")) for i in range(totals.devices)),
+            devices=tuple(devices),
             audited=totals.audited,
-            rollbacks=tuple(each.sentence for each in rollbacks if each.discarded),
+            rollbacks=tuple(rollback.sentence for rollback in rollbacks if rollback.discarded),
             rounds_per_second=None,
             checkpoint_round=None,
             certificates={},
@@ -116,7 +133,8 @@ class RunStatus(NamedTuple):
 
     @property
     def connected(self) -> int:
-        return sum(bool(device.connected) for device in self.devices)
+        """The number of connected devices."""
+        return sum(1 for device in self.devices if device.connected)
 
     def to_json(self) -> dict[str, Any]:
         """The object that `comlad watch --json` prints."""
@@ -139,8 +157,8 @@ def _device_status(totals: Totals, device: int, caught: str) -> DeviceStatus:
         rejected=totals.replies["rejected"][device],
         stray=totals.replies["stray"][device],
         bytes={
-            way: {layer: counts[device] for layer, counts in layers.items()}
-            for way, layers in totals.device_bytes.items()
+            direction: {layer: counts[device] for layer, counts in layers.items()}
+            for direction, layers in totals.device_bytes.items()
         },
         last_round=totals.last_accepted[device],
         reason=printable(totals.reasons[device]),
@@ -165,7 +183,9 @@ def printable(text: str, max_length: int = 200) -> str:
     """Sanitize untrusted text: truncate it and replace control characters."""
     if len(text) > max_length:
         text = f"{text[: max_length - 1]}…"
-    return text if text.isprintable() else "".join(c if c.isprintable() else "�" for c in text)
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else "�" for character in text)
 
 
 def device_table(
@@ -187,32 +207,47 @@ def device_table(
         marked: The ids of the devices to mark with an asterisk.
     """
     ranked = sorted(status.devices, key=_rank)
-    rows = {f"{'* ' * (row.device in marked)}{row.device}": row for row in sorted(ranked[:limit])}
+    rows = {}  # by label
+    for row in sorted(ranked[:limit], key=lambda row: row.device):
+        label = f"* {row.device}" if row.device in marked else str(row.device)
+        rows[label] = row
     if "replies" in groups:
-        rows.update(_sum_rows(status, ranked[limit:]))
-    lines = _join([""] * (2 + len(rows)), [["", "device", *rows]], gap=0)
+        rows.update(_sum_rows(status, hidden=ranked[limit:]))
+
+    empty_lines = [""] * (_HEADER_LINES + len(rows))
+    labels = ["", "device", *rows]
+    lines = _join(empty_lines, [labels], gap=0)
     for group in groups:
-        longer = _join(lines, _columns(group, [*rows.values()]))
+        longer = _join(lines, _columns(group, list(rows.values())))
         if width is None or len(longer[0]) <= width:
             lines = longer
+
     has_room = width is None or len(f"{lines[0]}  last fault") <= width
-    if "reason" in groups and has_room and any(row.reason for row in rows.values()):
-        reasons = ["", "last fault", *(row.reason for row in rows.values())]
-        lines = [f"{line}  {reason}"[:width] for line, reason in zip(lines, reasons, strict=True)]
+    reasons = [row.reason for row in rows.values()]
+    if "reason" in groups and has_room and any(reasons):
+        cells = ["", "last fault", *reasons]
+        lines = [f"{line}  {cell}"[:width] for line, cell in zip(lines, cells, strict=True)]
     return [line.rstrip() for line in lines]
 
 
 def _rank(device: DeviceStatus) -> tuple[float, ...]:
-    is_fine = _state(device) not in ("excluded", "offline", "late")
+    """The sort key that puts the devices that need attention first."""
+    is_healthy = _state(device) not in ("excluded", "offline", "late")
     faults = device.missing + device.rejected + device.stray
-    sent = device.bytes["up"]["message"]
-    return is_fine, -faults, device.counted or 0, -(device.mean_staleness or 0), -sent
+    counted = device.counted or 0
+    staleness = device.mean_staleness or 0
+    sent_bytes = device.bytes["up"]["message"]
+    return is_healthy, -faults, counted, -staleness, -sent_bytes
 
 
 def _state(device: DeviceStatus) -> str:
     if device.caught:
         return "excluded"
-    return "late" if device.late else {True: "online", False: "offline", None: ""}[device.connected]
+    if device.late:
+        return "late"
+    if device.connected is None:
+        return ""
+    return "online" if device.connected else "offline"
 
 
 def _sum_rows(
@@ -221,32 +256,41 @@ def _sum_rows(
     """Yield the totals of the hidden devices, of the shared bytes, and of the whole run."""
     if hidden:
         yield f"{len(hidden)} more", _sum(hidden)
-    own = _sum(status.devices)
-    shared = {
-        way: {layer: status.bytes[way][layer] - count for layer, count in layers.items()}
-        for way, layers in own.bytes.items()
-    }
+
+    total = _sum(status.devices)
+    shared = {}
+    for direction, layers in total.bytes.items():
+        run_bytes = status.bytes[direction]
+        shared[direction] = {layer: run_bytes[layer] - count for layer, count in layers.items()}
     if any(layers["message"] for layers in shared.values()):
-        yield "shared", DeviceStatus(-1, 0, 0, 0, 0, shared)
-    yield "all", own._replace(bytes=status.bytes)
+        row = DeviceStatus(_NO_DEVICE, accepted=0, missing=0, rejected=0, stray=0, bytes=shared)
+        yield "shared", row
+
+    yield "all", total._replace(bytes=status.bytes)
 
 
 def _sum(devices: Sequence[DeviceStatus]) -> DeviceStatus:
-    """The summed replies and bytes of several devices, as a row with the id −1."""
-    replies = (sum(getattr(device, kind) for device in devices) for kind in REPLY_KINDS)
-    accepted, missing, rejected, stray = replies
-    counts: Bytes = {
-        way: {layer: sum(device.bytes[way][layer] for device in devices) for layer in layers}
-        for way, layers in devices[0].bytes.items()
-    }
-    return DeviceStatus(-1, accepted, missing, rejected, stray, counts)
+    """The summed replies and bytes of several devices, as a row of totals."""
+    counts = {}
+    for direction, layers in devices[0].bytes.items():
+        counts[direction] = {
+            layer: sum(device.bytes[direction][layer] for device in devices) for layer in layers
+        }
+    return DeviceStatus(
+        device=_NO_DEVICE,
+        accepted=sum(device.accepted for device in devices),
+        missing=sum(device.missing for device in devices),
+        rejected=sum(device.rejected for device in devices),
+        stray=sum(device.stray for device in devices),
+        bytes=counts,
+    )
 
 
 def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
     """Yield each column of a group: two header cells, then one cell per row."""
     match group:
         case "state":
-            yield ["", "", *map(_state, rows)]
+            yield ["", "", *(_state(row) for row in rows)]
             yield ["last", "round", *(_cell(row.last_round) for row in rows)]
         case "replies":
             for kind in REPLY_KINDS:
@@ -257,34 +301,50 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
         case "mean_staleness":  # separate, so that the other two fit in 80 columns
             yield ["mean", "staleness", *(_cell(row.mean_staleness, ".1f") for row in rows)]
         case "bytes" | "layers":
-            for way in ("up", "down"):
-                layers = [*rows[-1].bytes[way]] if group == "layers" else [*rows[0].bytes[way]][-1:]
-                yield from _byte_columns(rows, way, layers)
+            for direction in ("up", "down"):
+                all_layers = list(rows[-1].bytes[direction])  # the last row has the totals
+                outermost = list(rows[0].bytes[direction])[-1:]
+                layers = all_layers if group == "layers" else outermost
+                yield from _byte_columns(rows, direction, layers)
         case "claimed":
             for name, form in _CLAIM_FORMATS.items():
                 yield ["claimed", name, *(_cell(row.claimed.get(name), form) for row in rows)]
-        case "reported":  # the most common metrics, so that attackers cannot displace them
-            reports = [row.claimed.get("metrics", {}) for row in rows]
-            for name, _ in Counter(name for x in reports for name in x).most_common(_MAX_METRICS):
-                cells = (_cell(metrics.get(name), ".4g") for metrics in reports)
-                yield ["claimed", printable(name, _MAX_NAME), *cells]
+        case "reported":
+            yield from _metric_columns(rows)
         case "measured":
             yield ["", "distance", *(_cell(row.distance, ".4g") for row in rows)]
             yield ["", "seconds", *(_cell(row.seconds, ".3g") for row in rows)]
 
 
+def _metric_columns(rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
+    """Yield the most commonly reported metrics, so that attackers cannot displace them."""
+    reports = [row.claimed.get("metrics", {}) for row in rows]
+    reporters: Counter[str] = Counter()
+    for metrics in reports:
+        reporters.update(metrics.keys())
+
+    for name, _ in reporters.most_common(_MAX_METRICS):
+        cells = [_cell(metrics.get(name), ".4g") for metrics in reports]
+        yield ["claimed", printable(name, _MAX_NAME), *cells]
+
+
 def _byte_columns(
-    rows: Sequence[DeviceStatus], way: str, layers: Sequence[str]
+    rows: Sequence[DeviceStatus], direction: str, layers: Sequence[str]
 ) -> Iterator[list[str]]:
     """Yield the byte columns of a direction, in the smallest unit that needs at most 4 digits."""
-    largest = max(max(row.bytes[way].values()) for row in rows if row.device >= 0)
-    unit = next((unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size), "TB")
-    size = BYTE_UNITS[unit]
+    device_rows = [row for row in rows if row.device >= 0]
+    largest = max(max(row.bytes[direction].values()) for row in device_rows)
+    fitting_units = (unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size)
+    unit = next(fitting_units, "TB")
     form = ".0f" if unit == "B" else ".1f"
+
     for layer in layers:
-        counts = (row.bytes[way].get(layer) for row in rows)
-        heading = f"{way} {unit}" if layer == layers[0] else ""
-        yield [heading, layer, *(_cell(count and count / size, form) for count in counts)]
+        heading = f"{direction} {unit}" if layer == layers[0] else ""
+        column = [heading, layer]
+        for row in rows:
+            count = row.bytes[direction].get(layer)
+            column.append("" if count is None else format(count / BYTE_UNITS[unit], form))
+        yield column
 
 
 def _cell(number: float | None, form: str = "") -> str:
@@ -294,7 +354,7 @@ def _cell(number: float | None, form: str = "") -> str:
 def _join(lines: list[str], columns: Iterable[list[str]], gap: int = 2) -> list[str]:
     """Append the non-empty columns, right-aligned."""
     for column in columns:
-        if any(column[2:]):
-            width = gap + max(map(len, column))
+        if any(column[_HEADER_LINES:]):
+            width = gap + max(len(cell) for cell in column)
             lines = [line + cell.rjust(width) for line, cell in zip(lines, column, strict=True)]
     return lines

@@ -37,8 +37,10 @@ class Totals:
         self.sites: dict[str, Any] = {}  # the latest combined "metrics", and their "rounds"
         self.stopped_early = False
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
-        self.skipped, self.last_skipped = 0, ""  # the number of skipped rounds, and the last reason
+        self.skipped = 0  # the number of skipped rounds
+        self.last_skipped = ""  # the reason for the last one
         self.decode_failed = 0
+
         self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
         self.recovered = [0] * devices
         self.last_accepted: list[int | None] = [None] * devices  # the round
@@ -51,52 +53,52 @@ class Totals:
         self.last_answered: list[int | None] = [None] * devices  # the round, even if too late
         self.reasons = [""] * devices  # for the last rejected or stray reply
         self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
-        self.mismatched_builds: dict[
-            str, str
-        ] = {}  # as `RoundRecord.mismatched_builds`, with string keys
+        self.mismatched_builds: dict[str, str] = {}  # as in `RoundRecord`, with string keys
         self.excluded: list[int] = []  # as of the last round
         self.pending: list[int] = []  # likewise
-        self.audited, self.state_bytes = 0, 0  # as in `AuditRecord`
+
+        self.audited = 0  # the number of recomputed replies
+        self.state_bytes = 0  # as in `AuditRecord`
         self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
         self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
         self.updates = 0  # the replies that devices computed while they were not excluded
         # As `RoundRecord.replies`, for each device's last measured reply.
         self.measured: ReplyMeasures = {name: [None] * devices for name in ("distance", "seconds")}
-        nothing = ByteCount(devices)
-        self.bytes = nothing.totals()
-        self.device_bytes = nothing.by_device()
+
+        no_traffic = ByteCount(devices)
+        self.bytes = no_traffic.totals()
+        self.device_bytes = no_traffic.by_device()
         self.streams: dict[str, dict[str, Any]] = {}  # summed `RoundRecord.stream_bytes`
-        self.framing: dict[str, dict[str, int]] = {way: {} for way in _DIRECTIONS}
+        self.framing: dict[str, dict[str, int]] = {direction: {} for direction in _DIRECTIONS}
 
     def add(self, record: RoundRecord) -> None:
-        self.rounds, self.seconds = record.round + 1, self.seconds + record.seconds
-        if self.simulated_seconds is not None or not record.round:
+        """Add the next round. Records must be added in order."""
+        self.rounds = record.round + 1
+        self.seconds += record.seconds
+        if record.round == 0 or self.simulated_seconds is not None:
             self.simulated_seconds = record.simulated_seconds
         _add_to(self.phases, record.phases)
-        if (rollback := record.participation.rollback) is not None:
-            self.rollbacks = [*self.rollbacks, rollback._asdict()]
-            if rollback.discarded:  # the earlier losses no longer describe the model
-                self.loss_range = []
-        if record.metrics:
-            self.metrics, self.evaluated = record.metrics, self.rounds
-            if (loss := record.metrics.get("loss")) is not None:
-                losses = [loss, *self.loss_range]
-                self.loss_range = [min(losses), max(losses)]
+
         if record.skipped is not None:
-            self.skipped = self.skipped + 1
+            self.skipped += 1
             self.last_skipped = record.skipped
+        if record.decode_failed:
+            self.decode_failed += 1
         self.stopped_early = record.stops_early
-        self.decode_failed += record.decode_failed
         self.excluded = sorted(record.participation.excluded)
         self.pending = sorted(record.participation.pending)
-        if (audit := record.participation.audit) is not None:
-            self.audited += len(audit.audited)
-            self.state_bytes += audit.state_bytes
-            self.findings += [finding._asdict() for finding in audit.findings]
+
+        self._add_audits(record)  # before the metrics, because a rollback resets `loss_range`
+        self._add_metrics(record.metrics)
         self._add_replies(record)
         self._add_claims(record)
-        shares = {"devices": record.device_bytes, "streams": record.stream_bytes}
-        self.add_bytes({"bytes": record.bytes, **shares, "framing": record.framing})
+        traffic = {
+            "bytes": record.bytes,
+            "devices": record.device_bytes,
+            "streams": record.stream_bytes,
+            "framing": record.framing,
+        }
+        self.add_bytes(traffic)
 
     @property
     def discarded(self) -> int:
@@ -105,6 +107,7 @@ class Totals:
 
     @property
     def faults(self) -> dict[str, int]:
+        """The number of missing, rejected and stray replies of all devices."""
         return {kind: sum(self.replies[kind]) for kind in FAULTS}
 
     def usage(self, device: int) -> dict[str, Any]:
@@ -118,12 +121,19 @@ class Totals:
 
     def rarely_counted(self) -> list[int]:
         """The devices whose updates were usually missing from the rounds that could use them."""
-        accepted, missing, rejected, _ = (self.replies[kind] for kind in REPLY_KINDS)
+        accepted = self.replies["accepted"]
+        missing = self.replies["missing"]
+        rejected = self.replies["rejected"]
         if not self.is_asynchronous:
-            return [i for i in range(self.devices) if missing[i] > accepted[i]]
+            return [device for device in range(self.devices) if missing[device] > accepted[device]]
+
         steps = self.rounds - self.skipped
-        rare = (i for i, counted in enumerate(self.counted) if 2 * counted < steps)
-        return [i for i in rare if rejected[i] <= accepted[i] and i not in self.excluded]
+        devices = []
+        for device, counted in enumerate(self.counted):
+            is_faulty = rejected[device] > accepted[device] or device in self.excluded
+            if 2 * counted < steps and not is_faulty:
+                devices.append(device)
+        return devices
 
     def row(self, record: RoundRecord) -> dict[str, float]:
         """Flat numbers for tables and plots, after `record` has been added; NaN if not finite.
@@ -132,9 +142,11 @@ class Totals:
         """
         measured = {"rounds": self.rounds, **record.metrics, "update_norm": record.update_norm}
         row = {name: math.nan if value is None else value for name, value in measured.items()}
-        row |= {kind: len(ids) for kind, ids in record.replies_by_kind(self.devices).items()}
-        for way, layers in self.bytes.items():
-            row |= {f"{way}_{layer}_bytes": count for layer, count in layers.items()}
+        for kind, ids in record.replies_by_kind(self.devices).items():
+            row[kind] = len(ids)
+        for direction, layers in self.bytes.items():
+            for layer, count in layers.items():
+                row[f"{direction}_{layer}_bytes"] = count
         row["seconds"] = self.seconds
         if self.simulated_seconds is not None:
             row["simulated_seconds"] = self.simulated_seconds
@@ -142,17 +154,30 @@ class Totals:
 
     def summary(self) -> dict[str, Any]:
         """The keys of summary.json about bytes and replies."""
-        streams = sorted(map(dict, self.streams.values()), key=lambda stream: stream["devices"])
+        streams = [dict(stream) for stream in self.streams.values()]
+        streams.sort(key=lambda stream: stream["devices"])
         for stream in streams:  # only the layers that were counted in the whole run
-            for way, layers in self.bytes.items():
-                stream[way] = {x: count for x, count in stream[way].items() if x in layers}
-        result: dict[str, Any] = dict(bytes=self.bytes, devices=self.device_bytes, streams=streams)
-        if added := overhead(self.bytes, self.framing):
-            result["overhead"] = added
-        faults = [{kind: self.replies[kind][i] for kind in FAULTS} for i in range(self.devices)]
-        by_device = {str(i): counts for i, counts in enumerate(faults) if any(counts.values())}
+            for direction, layers in self.bytes.items():
+                counts = stream[direction]
+                stream[direction] = {layer: counts[layer] for layer in counts if layer in layers}
+
+        faults_by_device = {}
+        for device in range(self.devices):
+            faults = {kind: self.replies[kind][device] for kind in FAULTS}
+            if any(faults.values()):
+                faults_by_device[str(device)] = faults
+
+        result: dict[str, Any] = {
+            "bytes": self.bytes,
+            "devices": self.device_bytes,
+            "streams": streams,
+        }
+        transport_overhead = overhead(self.bytes, self.framing)
+        if transport_overhead:
+            result["overhead"] = transport_overhead
         result["accepted"] = sum(self.replies["accepted"])
-        return result | {"faults": {**self.faults, "by_device": by_device}}
+        result["faults"] = {**self.faults, "by_device": faults_by_device}
+        return result
 
     def audit_summary(self, load: int) -> dict[str, Any]:
         """The key `audit` of summary.json; `load` is the number of subsets in an update."""
@@ -177,6 +202,29 @@ class Totals:
         vars(totals).update(values)
         return totals
 
+    def _add_audits(self, record: RoundRecord) -> None:
+        audit = record.participation.audit
+        if audit is not None:
+            self.audited += len(audit.audited)
+            self.state_bytes += audit.state_bytes
+            self.findings += [finding._asdict() for finding in audit.findings]
+
+        rollback = record.participation.rollback
+        if rollback is not None:
+            self.rollbacks = [*self.rollbacks, rollback._asdict()]
+            if rollback.discarded:  # the earlier losses no longer describe the model
+                self.loss_range = []
+
+    def _add_metrics(self, metrics: Metrics) -> None:
+        if not metrics:
+            return
+        self.metrics = metrics
+        self.evaluated = self.rounds
+        loss = metrics.get("loss")
+        if loss is not None:
+            losses = [loss, *self.loss_range]
+            self.loss_range = [min(losses), max(losses)]
+
     def _add_replies(self, record: RoundRecord) -> None:
         by_kind = record.replies_by_kind(self.devices)
         for kind, counts in self.replies.items():
@@ -196,34 +244,46 @@ class Totals:
 
     def _add_staleness(self, record: RoundRecord, accepted: Collection[int]) -> None:
         participation = record.participation
-        self.is_asynchronous |= participation.max_staleness > 0
-        for device, sent in (*participation.too_late.items(), *participation.arrived.items()):
-            last = self.last_answered[device]
+        if participation.max_staleness > 0:
+            self.is_asynchronous = True
+
+        replies = [*participation.too_late.items(), *participation.arrived.items()]
+        for device, answered_round in replies:
             # The next reply will take as long again, and starts one round later.
-            needed = 2 * (record.round - sent) + 1, 0 if last is None else record.round - last
-            self.needed_staleness[device] = max(self.needed_staleness[device], *needed)
-            self.last_answered[device] = sent
-        if record.skipped is None:
-            self.staleness = [None] * self.devices
-            for device, rounds in (record.staleness or dict.fromkeys(accepted, 0)).items():
-                self.counted[device] += 1
-                self.staleness_sum[device] += rounds
-                self.staleness[device] = rounds
+            needed = 2 * (record.round - answered_round) + 1
+            previous_round = self.last_answered[device]
+            if previous_round is not None:
+                needed = max(needed, record.round - previous_round)
+            self.needed_staleness[device] = max(self.needed_staleness[device], needed)
+            self.last_answered[device] = answered_round
+
+        if record.skipped is not None:
+            return
+        ages = record.staleness or dict.fromkeys(accepted, 0)  # synchronous updates are fresh
+        self.staleness = [None] * self.devices
+        for device, age in ages.items():
+            self.counted[device] += 1
+            self.staleness_sum[device] += age
+            self.staleness[device] = age
 
     def _add_claims(self, record: RoundRecord) -> None:
-        part = record.participation
-        for key, counts in (("samples", part.samples), ("held_out", part.held_out)):
-            for device, count in counts.items():
-                self.claimed[device][key] = count
-        for device in part.steps.keys() - part.rejected.keys():
+        participation = record.participation
+        for device, count in participation.samples.items():
+            self.claimed[device]["samples"] = count
+        for device, count in participation.held_out.items():
+            self.claimed[device]["held_out"] = count
+
+        # A running mean over the rounds in which a time budget cut the local steps short.
+        for device in participation.steps.keys() - participation.rejected.keys():
             claim = self.claimed[device]
             count = claim.get("cut_short", 0) + 1
             mean = claim.get("mean_steps", 0.0)
-            claim.update(cut_short=count, mean_steps=mean + (part.steps[device] - mean) / count)
-        self.mismatched_builds |= {
-            str(device): build for device, build in record.mismatched_builds.items()
-        }
-        self.add_reports(record.round, part.reports, record.sites)
+            claim["cut_short"] = count
+            claim["mean_steps"] = mean + (participation.steps[device] - mean) / count
+
+        for device, build in record.mismatched_builds.items():
+            self.mismatched_builds[str(device)] = build
+        self.add_reports(record.round, participation.reports, record.sites)
 
     def add_reports(
         self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
@@ -249,44 +309,63 @@ class Totals:
         else:
             self.bytes = table["bytes"]
             self.device_bytes = table["devices"]
-        for way, counts in table.get("framing", {}).items():
-            _add_to(self.framing[way], counts)
+        for direction, counts in table.get("framing", {}).items():
+            _add_to(self.framing[direction], counts)
         for stream in table.get("streams", ()):
             sums = self.streams.setdefault(str(stream["devices"]), {"devices": stream["devices"]})
-            for way in _DIRECTIONS:
-                _add_to(sums.setdefault(way, {}), stream[way])
+            for direction in _DIRECTIONS:
+                _add_to(sums.setdefault(direction, {}), stream[direction])
 
     def bytes_to_json(self) -> dict[str, Any] | None:
         """All byte counts, as in a line of rounds.jsonl; None if there was no traffic."""
-        shares = {"devices": self.device_bytes, "streams": list(self.streams.values())}
-        table = {"bytes": self.bytes, **shares, "framing": self.framing}
-        return table if _has_traffic(self.bytes) else None
+        if not _has_traffic(self.bytes):
+            return None
+        return {
+            "bytes": self.bytes,
+            "devices": self.device_bytes,
+            "streams": list(self.streams.values()),
+            "framing": self.framing,
+        }
 
 
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
     audit = summary["audit"]
-    planned = summary["experiment"]["rounds"]
-    text = f"{audit['replies']:,} updates recomputed"
+    rollbacks = [RollbackRecord(**fields) for fields in audit["rollbacks"]]
+    findings = [Finding(**fields) for fields in audit["caught"]]
+    discarded = sum(rollback.discarded for rollback in rollbacks)
+    extra_rounds = summary["rounds"] - summary["experiment"]["rounds"] - discarded
+
+    overview = f"{audit['replies']:,} updates recomputed"
     if audit["state_bytes"]:
-        text += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
-    rollbacks = [RollbackRecord(**each) for each in audit["rollbacks"]]
-    if repeated := sum(each.discarded for each in rollbacks):
-        text += f"; {repeated:,} rounds discarded"
-    if (added := summary["rounds"] - planned - repeated) > 0:
-        text += f"; {added} extra rounds after a failed audit near the end"
+        overview += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
+    if discarded:
+        overview += f"; {discarded:,} rounds discarded"
+    if extra_rounds > 0:
+        overview += f"; {extra_rounds} extra rounds after a failed audit near the end"
+    if not findings:
+        overview += "; all were correct"
+
     gradients = audit["subset_gradients"]
     cost = (
         f"{sum(gradients.values()):,} subset gradients in total: {gradients['devices']:,} on "
         f"devices, {gradients['audits']:,} for audits, {gradients['rollbacks']:,} for rollbacks"
     )
-    findings = [Finding(**each) for each in audit["caught"]]
+    return [overview, cost, *_describe_events(findings, rollbacks)]
+
+
+def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:
+    """One sentence per event in order of rounds, and a warning if wrong updates may remain."""
     events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
-    sentences = [each.sentence for each in sorted(events, key=lambda each: each.round)]
-    searched = {device for each in rollbacks for device in each.devices}
-    if left := sorted({each.device for each in findings if each.out} - searched):
-        sentences.append(f"the model may contain wrong updates from devices {write_ids(left)}")
-    return [text if findings else f"{text}; all were correct", cost, *sentences]
+    events.sort(key=lambda event: event.round)
+    sentences = [event.sentence for event in events]
+
+    unchecked = {finding.device for finding in findings if finding.out}
+    for rollback in rollbacks:
+        unchecked.difference_update(rollback.devices)
+    if unchecked:
+        sentences.append(f"the model may contain wrong updates from devices {write_ids(unchecked)}")
+    return sentences
 
 
 def staleness_advice(needed: int, max_staleness: int) -> str:
@@ -308,13 +387,17 @@ def _has_traffic(counts: Bytes) -> bool:
 
 def _add_layers(sums: Mapping[str, Any], counts: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Add two sets of byte counts, totals or lists, keeping only the layers that both have."""
-    return {
-        way: {layer: _plus(old, new[layer]) for layer, old in sums[way].items() if layer in new}
-        for way, new in counts.items()
-    }
+    result = {}
+    for direction, added in counts.items():
+        previous = sums[direction]
+        result[direction] = {
+            layer: _plus(previous[layer], added[layer]) for layer in previous if layer in added
+        }
+    return result
 
 
 def _plus(a: Any, b: Any) -> Any:
+    """Add two numbers, or two lists element by element."""
     return list(map(add, a, b)) if isinstance(a, list) else a + b
 
 
