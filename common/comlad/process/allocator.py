@@ -26,7 +26,8 @@ def collect_less_often(connections: int) -> None:
     With its default threshold, it takes a tenth of the server's time while 1,000 devices join.
     """
     gc.freeze()
-    gc.set_threshold(max(gc.get_threshold()[0], 20 * connections))
+    threshold, _, _ = gc.get_threshold()  # of the youngest generation
+    gc.set_threshold(max(threshold, 20 * connections))
 
 
 def keep_freed_memory() -> None:
@@ -52,5 +53,6 @@ def share_freed_memory() -> None:
 
 
 def _set(parameter: int, value: int) -> None:
+    """Call mallopt; does nothing if the C library lacks it."""
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).mallopt(parameter, value)

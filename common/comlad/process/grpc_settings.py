@@ -2,13 +2,13 @@
 
 import argparse
 import os
-from functools import partial
 
 from comlad.config import require
 
 # Seconds between pings on an idle connection. They keep it open, and detect a vanished host.
 KEEPALIVE_S = 20.0
 MIN_KEEPALIVE_S = 1.0
+_MAX_KEEPALIVE_S = 3600.0
 # Seconds for which a connection survives without an answer from its peer.
 MAX_OUTAGE_S = 120.0
 # Seconds between the checks of a device for retransmissions that it should report.
@@ -23,23 +23,31 @@ def configure_grpc() -> None:
 
 
 def add_keepalive_options(parser: argparse.ArgumentParser) -> None:
-    add_seconds = partial(parser.add_argument, type=float, metavar="SECONDS")
-    keepalive = (
-        "interval between pings on an idle connection; use a third of the idle timeout of any load "
-        "balancer or firewall in between (default: %(default)g)"
+    """Add --keepalive and --max-outage."""
+    parser.add_argument(
+        "--keepalive",
+        type=float,
+        default=KEEPALIVE_S,
+        metavar="SECONDS",
+        help="interval between pings on an idle connection; use a third of the idle timeout of any "
+        "load balancer or firewall in between (default: %(default)g)",
     )
-    add_seconds("--keepalive", default=KEEPALIVE_S, help=keepalive)
-    outage = (
-        "time without an answer after which a connection is closed; transfers then continue on a "
-        "new connection (default: %(default)g)"
+    parser.add_argument(
+        "--max-outage",
+        dest="max_outage_s",
+        type=float,
+        default=MAX_OUTAGE_S,
+        metavar="SECONDS",
+        help="time without an answer after which a connection is closed; transfers then continue "
+        "on a new connection (default: %(default)g)",
     )
-    add_seconds("--max-outage", default=MAX_OUTAGE_S, dest="max_outage_s", help=outage)
 
 
 def check_keepalive(keepalive_s: float, max_outage_s: float) -> None:
-    requirement = f"must be between {MIN_KEEPALIVE_S:g} and 3600 seconds"
+    """Raise ConfigError if --keepalive or --max-outage is out of range."""
+    requirement = f"must be between {MIN_KEEPALIVE_S:g} and {_MAX_KEEPALIVE_S:g} seconds"
     for option, seconds in (("--keepalive", keepalive_s), ("--max-outage", max_outage_s)):
-        require(MIN_KEEPALIVE_S <= seconds <= 3600, option, seconds, requirement)
+        require(MIN_KEEPALIVE_S <= seconds <= _MAX_KEEPALIVE_S, option, seconds, requirement)
 
 
 def keepalive_options(keepalive_s: float, max_outage_s: float) -> list[tuple[str, int]]:

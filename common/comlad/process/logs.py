@@ -8,14 +8,23 @@ from pythonjsonlogger.json import JsonFormatter
 
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
-    levels = ["debug", "info", "warning", "error"]
-    level = "minimum level of log messages; debug adds tracebacks (default: %(default)s)"
-    parser.add_argument("--log-level", default="info", choices=levels, help=level)
-    form = "text, or a JSON object per line (default: %(default)s)"
-    parser.add_argument("--log-format", default="text", choices=["text", "json"], help=form)
+    """Add --log-level and --log-format."""
+    parser.add_argument(
+        "--log-level",
+        default="info",
+        choices=["debug", "info", "warning", "error"],
+        help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--log-format",
+        default="text",
+        choices=["text", "json"],
+        help="text, or a JSON object per line (default: %(default)s)",
+    )
 
 
 def start_logging(level: str, form: str) -> None:
+    """Configure the root logger with the values of --log-level and --log-format."""
     logging.basicConfig(level=level.upper(), format="%(asctime)s %(levelname)s %(message)s")
     for client in ("httpx", "httpx2"):  # they log every request of a model download
         logging.getLogger(client).setLevel(logging.WARNING)

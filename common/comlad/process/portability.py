@@ -24,12 +24,15 @@ def lock(path: Path) -> ExitStack:
         except ImportError:
             from filelock import FileLock, Timeout
 
-            try:  # a separate file, because a lock on Windows also blocks readers
-                stack.enter_context(FileLock(f"{path.resolve()}.lock", 0, thread_local=False))
+            # A separate file, because a lock on Windows also blocks readers.
+            lock_file = f"{path.resolve()}.lock"
+            try:
+                stack.enter_context(FileLock(lock_file, timeout=0, thread_local=False))
             except Timeout as error:
                 raise BlockingIOError(str(error)) from error
         else:
-            stack.callback(os.close, descriptor := os.open(path, os.O_RDONLY))
+            descriptor = os.open(path, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return stack.pop_all()
 

@@ -12,12 +12,13 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
-_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 # The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
 _STOP_S = 8.0
 _CLEAN_UP_S = 1.0
 # This long after Ctrl-C, mention that a second Ctrl-C exits immediately.
 _HINT_S = 2.0
+_STDERR = 2
 
 # Held during work that may outlast the SIGTERM deadline, such as writing a checkpoint.
 POSTPONE_EXIT = Lock()
@@ -29,15 +30,16 @@ def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterato
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
-    before = {
-        number: signal.signal(number, lambda number, _: handler(number))
-        for number in _SIGNALS
-        if number.name != "SIGHUP" or signal.getsignal(number) != signal.SIG_IGN
-    }
+
+    previous_handlers = {}
+    for number in _SIGNALS:
+        is_under_nohup = number.name == "SIGHUP" and signal.getsignal(number) == signal.SIG_IGN
+        if not is_under_nohup:
+            previous_handlers[number] = signal.signal(number, lambda received, _: handler(received))
     try:
         yield
     finally:
-        for number, previous in before.items():
+        for number, previous in previous_handlers.items():
             signal.signal(number, previous)
 
 
@@ -51,21 +53,26 @@ def exit_in_time(
 
     After a signal the deadline outlives the block, because Python waits for threads at exit. uvloop
     takes over the wakeup descriptor when it starts, so enter the block inside a coroutine.
-    `stop` is called with the first signal, in another thread. A forced exit calls `report` with
-    the reason, and has the exit `status`.
+
+    Args:
+        status: The exit status of a forced exit.
+        report: Called with a message for the user, such as the reason for a forced exit.
+        stop: Called with the first signal, in a different thread.
     """
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
     if hasattr(os, "register_at_fork"):
         _reset_signals_after_fork()
+
     reader, sender = socket.socketpair()  # Windows does not accept a pipe as the wakeup descriptor
     reader.setblocking(True)
     sender.setblocking(False)
     writer = sender.detach()
     deadline = _Deadline(status, report, stop)
     Thread(target=deadline.read_signals, args=(reader,), daemon=True).start()
-    before = signal.set_wakeup_fd(writer)
+    previous_descriptor = signal.set_wakeup_fd(writer)
+
     is_interrupted = False
     try:
         yield
@@ -74,11 +81,13 @@ def exit_in_time(
         raise
     finally:
         if not is_interrupted and not deadline.has_begun:
-            signal.set_wakeup_fd(before)
+            signal.set_wakeup_fd(previous_descriptor)
             socket.close(writer)
 
 
 class _Deadline:
+    """Reads signals in a thread, and forces an exit if the program does not stop in time."""
+
     def __init__(
         self, status: int, report: Callable[[str], object], stop: Callable[[signal.Signals], object]
     ) -> None:
@@ -88,11 +97,13 @@ class _Deadline:
         self.has_begun = False
         self._exiting = Lock()
 
-    def read_signals(self, numbers: socket.socket) -> None:
-        with numbers:
-            while byte := numbers.recv(1):
-                if byte[0] in _SIGNALS:
-                    self._receive(signal.Signals(byte[0]))
+    def read_signals(self, reader: socket.socket) -> None:
+        """Handle signals until the socket is closed. Each byte is the number of a signal."""
+        with reader:
+            while data := reader.recv(1):
+                number = data[0]
+                if number in _SIGNALS:
+                    self._receive(signal.Signals(number))
 
     def _receive(self, number: signal.Signals) -> None:
         is_first = not self.has_begun
@@ -101,7 +112,7 @@ class _Deadline:
             _call_later(_STOP_S, self._interrupt)
         elif not is_first:
             self._exit()
-        elif os.isatty(2):
+        elif os.isatty(_STDERR):
             hint = "stopping; press Ctrl-C again to exit immediately"
             _call_later(_HINT_S, lambda: self._report(hint))
         if is_first:

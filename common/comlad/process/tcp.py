@@ -27,7 +27,9 @@ Address = tuple[str, int]
 _INFO = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
 _ESTABLISHED = 1
 # What a descriptor was when it was last examined: no connection, a connection, or a counted one.
-_UNKNOWN, _INDEXED, _COUNTED = range(3)
+_UNKNOWN = 0
+_INDEXED = 1
+_COUNTED = 2
 # A quick search ends after this many closed descriptors.
 _MAX_GAPS = 32
 
@@ -75,10 +77,11 @@ class TcpCounter:
         self.socket = connection
         self._on_close = on_close
         self._info = self.read()
-        own = normalize_address(connection.getsockname()[0])
-        peer = _peer_of(connection)[0]
-        self.addresses = own, peer
-        self.is_remote = own != peer and not ip_address(peer).is_loopback
+
+        local_host = normalize_address(connection.getsockname()[0])
+        peer_host, _ = _peer_of(connection)
+        self.addresses = (local_host, peer_host)
+        self.is_remote = local_host != peer_host and not ip_address(peer_host).is_loopback
 
     def read(self) -> TcpInfo:
         """The current counters, or the final ones after `close`."""
@@ -89,7 +92,8 @@ class TcpCounter:
 
     def transferred(self) -> int:
         """The total of bytes that were received, or acknowledged by the peer."""
-        return (info := self.read()).acknowledged + info.received
+        info = self.read()
+        return info.acknowledged + info.received
 
     def close(self) -> None:
         """Release the descriptor. This is idempotent."""
@@ -116,9 +120,11 @@ class ConnectionIndex:
         host, _, port = unquote(rest).rpartition(":")
         if sys.platform != "linux" or family not in ("ipv4", "ipv6") or not port.isdigit():
             return None
-        address = normalize_address(host.strip("[]")), int(port)
+
+        address = (normalize_address(host.strip("[]")), int(port))
         for _ in self._searches(address):
-            if (descriptor := self._descriptors.pop(address, None)) is not None:
+            descriptor = self._descriptors.pop(address, None)
+            if descriptor is not None:
                 # struct.error: the kernel is too old to have these counters.
                 with suppress(OSError, struct.error):
                     return self._open(descriptor, address)
@@ -126,33 +132,45 @@ class ConnectionIndex:
 
     def find_by_port(self, port: int) -> TcpCounter | None:
         """Find the connection to a remote port on which data has arrived most recently."""
-        found: list[TcpCounter] = []
+        counters: list[TcpCounter] = []
         for descriptor in _open_descriptors():
             self._descriptors.clear()
-            self._examine(descriptor)
-            for address in self._descriptors:
-                if address[1] == port and all(descriptor != x.socket.fileno() for x in found):
+            self._examine(descriptor)  # indexes at most one connection
+            is_duplicate = any(descriptor == counter.socket.fileno() for counter in counters)
+            for host, peer_port in self._descriptors:
+                if peer_port == port and not is_duplicate:
                     with suppress(OSError, struct.error):
-                        found.append(self._open(descriptor, address))
-        found.sort(key=lambda counter: (not counter.read().is_open, counter.read().idle_ms))
-        for other in found[1:]:
+                        counters.append(self._open(descriptor, (host, port)))
+        if not counters:
+            return None
+
+        counters.sort(key=lambda counter: (not counter.read().is_open, counter.read().idle_ms))
+        for other in counters[1:]:
             other.close()
-        return found[0] if found else None
+        return counters[0]
 
     def _searches(self, address: Address) -> Iterator[None]:
-        """Update the index in steps of increasing cost, and yield when it is worth a look."""
-        yield
+        """Update the index in steps of increasing cost; yield whenever it may have `address`."""
+        yield  # an earlier search may have indexed it
+
+        # Examine the lowest descriptors that are not known to be connections.
         gaps = 0
         for descriptor in self._with_state(_UNKNOWN):
-            gaps += not self._examine(descriptor)
+            is_open = self._examine(descriptor)
+            if not is_open:
+                gaps += 1
             if address in self._descriptors:
                 yield
             if gaps > _MAX_GAPS:
                 break
+
+        # An indexed descriptor may have been reused for this connection.
         self._descriptors.clear()
         for descriptor in self._with_state(_INDEXED):
             self._examine(descriptor)
         yield
+
+        # Examine all open files.
         counted = list(self._with_state(_COUNTED))
         for descriptor in _open_descriptors():
             self._examine(descriptor)
@@ -161,11 +179,13 @@ class ConnectionIndex:
 
     def _with_state(self, state: int) -> Iterator[int]:
         """The descriptors with a state in ascending order; unknown ones continue without end."""
-        descriptor = -1
-        while (descriptor := self._states.find(state, descriptor + 1)) >= 0:
+        descriptor = self._states.find(state)
+        while descriptor >= 0:
             yield descriptor
-        while state == _UNKNOWN:
-            yield len(self._states)  # examining it extends the states
+            descriptor = self._states.find(state, descriptor + 1)
+        if state == _UNKNOWN:
+            while True:
+                yield len(self._states)  # examining it extends the states
 
     def _examine(self, descriptor: int) -> bool:
         """Index a descriptor if it is a connection; return whether it is open."""
@@ -188,27 +208,30 @@ class ConnectionIndex:
         """Count a connection; raises OSError if the descriptor is no longer connected to it."""
         # The family only sizes the buffer for addresses, so IPv6 also covers IPv4.
         duplicate = socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM)
-        both = descriptor, duplicate.fileno()
+        descriptors = (descriptor, duplicate.fileno())
         try:
             if _peer_of(duplicate) != address:
                 raise ConnectionError("the descriptor was reused")
-            counter = TcpCounter(duplicate, partial(self._set_state, _UNKNOWN, *both))
+            on_close = partial(self._set_state, _UNKNOWN, *descriptors)
+            counter = TcpCounter(duplicate, on_close)
         except BaseException:
             duplicate.close()
             raise
-        self._set_state(_COUNTED, *both)
+        self._set_state(_COUNTED, *descriptors)
         return counter
 
     def _set_state(self, state: int, *descriptors: int) -> None:
         for descriptor in descriptors:
-            self._states += bytes(max(descriptor + 1 - len(self._states), 0))
+            missing = descriptor + 1 - len(self._states)
+            if missing > 0:
+                self._states.extend([_UNKNOWN] * missing)
             self._states[descriptor] = state
 
 
 def _open_descriptors() -> list[int]:
     """The open descriptors of this process; none if /proc is unavailable."""
     with suppress(OSError):
-        return list(map(int, os.listdir("/proc/self/fd")))
+        return [int(name) for name in os.listdir("/proc/self/fd")]
     return []
 
 
@@ -223,8 +246,10 @@ def _peer_of(connection: socket.socket) -> Address:
 @lru_cache(maxsize=2**8)  # parsing is slow, and every join needs the same hosts several times
 def normalize_address(host: str) -> str:
     """The canonical form of an IP address: IPv4 for an IPv4-mapped IPv6 address."""
-    address = ip_address(host.partition("%")[0])
-    return str(getattr(address, "ipv4_mapped", None) or address)
+    without_zone, _, _ = host.partition("%")
+    address = ip_address(without_zone)
+    mapped = getattr(address, "ipv4_mapped", None)
+    return str(mapped or address)
 
 
 class CongestionControl:
@@ -246,10 +271,14 @@ class CongestionControl:
     def apply(self, tcp: TcpCounter | None, address: str) -> str | None:
         """Tune the connection to HOST:PORT, and return a warning on the first failure."""
         is_far = not is_loopback(address)
-        if tcp and (is_far := tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US):
-            tcp.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+        if tcp is not None:
+            is_far = tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US
+            if is_far:
+                option = socket.TCP_NOTSENT_LOWAT
+                tcp.socket.setsockopt(socket.IPPROTO_TCP, option, _MAX_UNSENT_BYTES)
         if self._choice == SYSTEM or (self._choice == AUTO and not is_far):
             return None
+
         name = "bbr" if self._choice == AUTO else self._choice
         problem = _select(name, None if tcp is None else tcp.socket)
         if problem is None or self.warnings:
@@ -274,9 +303,11 @@ def _select(name: str, connection: socket.socket | None) -> str | None:
 
 
 def add_congestion_option(parser: argparse.ArgumentParser) -> None:
-    text = (
-        "TCP congestion control for the data that this program sends: 'auto' selects BBR for peers "
-        "at least 1 ms away, 'system' keeps the system's default, and a name such as 'cubic' "
-        "selects that algorithm (default: %(default)s)"
+    parser.add_argument(
+        "--congestion",
+        default=AUTO,
+        metavar="NAME",
+        help="TCP congestion control for the data that this program sends: 'auto' selects BBR for "
+        "peers at least 1 ms away, 'system' keeps the system's default, and a name such as 'cubic' "
+        "selects that algorithm (default: %(default)s)",
     )
-    parser.add_argument("--congestion", default=AUTO, metavar="NAME", help=text)

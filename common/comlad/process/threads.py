@@ -31,7 +31,8 @@ def use_torch_threads(count: int) -> None:
     """Set PyTorch's thread count for the calling thread, and for threads that start later."""
     torch = sys.modules["torch"]
     # Reading it also initializes this thread, which would otherwise adopt a later setting.
-    if (before := torch.get_num_threads()) != count:
+    before = torch.get_num_threads()
+    if before != count:
         if not _original_torch_threads:
             _original_torch_threads.append(before)
         torch.set_num_threads(count)
@@ -40,18 +41,24 @@ def use_torch_threads(count: int) -> None:
 @contextmanager
 def restoring_torch_threads() -> Iterator[None]:
     """Restore the caller's PyTorch thread count, even if the block is first to import PyTorch."""
-    before = [torch.get_num_threads()] if (torch := sys.modules.get("torch")) else []
+    torch = sys.modules.get("torch")
+    count = torch.get_num_threads() if torch else None
     try:
         yield
     finally:
-        for count in before or _original_torch_threads:
+        if count is None and _original_torch_threads:
+            count = _original_torch_threads[0]
+        if count is not None:
             sys.modules["torch"].set_num_threads(count)
 
 
 def available_cores() -> int:
+    """The number of cores on which this process may run."""
     return len(usable_cores())
 
 
 def usable_cores() -> list[int]:
-    affinity = getattr(os, "sched_getaffinity", None)  # missing on macOS
-    return sorted(affinity(0)) if affinity else list(range(os.cpu_count() or 1))
+    """The sorted IDs of the cores on which this process may run."""
+    if hasattr(os, "sched_getaffinity"):  # missing on macOS
+        return sorted(os.sched_getaffinity(0))
+    return list(range(os.cpu_count() or 1))
