@@ -1,4 +1,8 @@
-"""Experiments: read, validate and write their files, and load their data."""
+"""Experiments: read, validate and write their files, and load their data.
+
+Read _experiment.py first: an `Experiment` holds every setting of a run. _toml_tables.py reads one
+from a file, and `prepare` in _prepare.py loads its data and returns a run that is ready to start.
+"""
 
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._experiment import Experiment, ExternalAttack

@@ -48,8 +48,8 @@ class Setup(NamedTuple):
 class Condition(NamedTuple):
     """A property of a run: its name in messages, and its test.
 
-    `setting` is the key of the error if the feature comes first in a conflict. It is needed only if
-    the name does not start with "[table] key".
+    `setting` is the key of the error if the condition comes first in a conflict. It is needed only
+    if the name does not start with "[table] key".
     """
 
     name: str
@@ -58,7 +58,10 @@ class Condition(NamedTuple):
 
     @property
     def key(self) -> str:
-        return self.setting or ".".join(word.strip("[]") for word in self.name.split()[:2])
+        if self.setting:
+            return self.setting
+        table_and_key = self.name.split()[:2]
+        return ".".join(word.strip("[]") for word in table_and_key)
 
 
 class Conflict(NamedTuple):
@@ -78,7 +81,11 @@ class Conflict(NamedTuple):
 def check_compatibility(setup: Setup) -> None:
     """Raise ConfigError for the first row of the table that applies."""
     for row in CONFLICTS:
-        if bool(row.b.applies(setup)) != (row.kind == "required") and row.a.applies(setup):
+        if row.kind == "required":
+            is_violated = not row.b.applies(setup) and row.a.applies(setup)
+        else:
+            is_violated = row.b.applies(setup) and row.a.applies(setup)
+        if is_violated:
             raise ConfigError(str(row), key=row.a.key, code="conflict")
 
 
@@ -87,252 +94,347 @@ def _targets_messages(setup: Setup) -> bool:
     return setup.attack is not None and target == "message"
 
 
-_AUDIT = Condition("[audit]", lambda s: s.audited)
-_PATIENCE = Condition("[evaluation] patience", lambda s: s.evaluation.patience)
-_PRIVACY = Condition("[privacy]", lambda s: s.privacy)
-_PROTECTED = Condition(
-    '[privacy] mode = "protected"', lambda s: s.privacy and s.privacy.is_protected
+def _is_builtin_without_clipping(setup: Setup) -> bool:
+    kind = PROBLEMS.kind_of(setup.problem)
+    return kind in PROBLEMS.builtin and kind not in PRIVATE_PROBLEMS
+
+
+def _is_like_marina(setup: Setup) -> bool:
+    """Return True if each update builds on the previous round, or some rounds are uncompressed."""
+    is_full_round = True
+    is_first_update = False
+    estimator = setup.estimator
+    return estimator.uses_previous or estimator.sends_uncompressed(is_full_round, is_first_update)
+
+
+_AUDIT = Condition("[audit]", lambda run: run.audited)
+_EARLY_STOPPING = Condition("[evaluation] patience", lambda run: run.evaluation.patience)
+_PRIVACY = Condition("[privacy]", lambda run: run.privacy)
+_PROTECTED_PRIVACY = Condition(
+    '[privacy] mode = "protected"', lambda run: run.privacy and run.privacy.is_protected
 )
-_PRIVATE_DATA = Condition(
+_PRIVACY_ON_DEVICE_DATA = Condition(
     "[privacy] for the devices' own data",
-    lambda s: s.privacy and s.privacy.mode != "simulated" and is_on_devices(s.problem),
-    "privacy.mode",
+    lambda run: run.privacy and run.privacy.mode != "simulated" and is_on_devices(run.problem),
+    setting="privacy.mode",
 )
-_OWN_DATA = Condition('[problem] data = "devices"', lambda s: is_on_devices(s.problem))
-_GPU = Condition("a GPU", lambda s: getattr(s.problem, "device", "cpu") != "cpu", "problem.device")
-_ALL_CORES = Condition("[problem] all_cores", lambda s: getattr(s.problem, "all_cores", False))
-_BUFFERS = Condition(
+_DATA_ON_DEVICES = Condition('[problem] data = "devices"', lambda run: is_on_devices(run.problem))
+_GPU = Condition(
+    "a GPU", lambda run: getattr(run.problem, "device", "cpu") != "cpu", setting="problem.device"
+)
+_ALL_CORES = Condition("[problem] all_cores", lambda run: getattr(run.problem, "all_cores", False))
+_MODEL_BUFFERS = Condition(
     "a model with BatchNorm statistics or other trained buffers",
-    lambda s: s.has_buffers,
-    "problem.model",
+    lambda run: run.has_buffers,
+    setting="problem.model",
 )
 _HONEST_SPLIT = Condition(
     '[problem] split_among = "honest"',
-    lambda s: getattr(s.problem, "split_among", None) == "honest",
+    lambda run: getattr(run.problem, "split_among", None) == "honest",
 )
-_WEIGHTS = Condition('[problem] weights = "samples"', lambda s: weights_by_samples(s.problem))
+_SAMPLE_WEIGHTS = Condition(
+    '[problem] weights = "samples"', lambda run: weights_by_samples(run.problem)
+)
 # Privacy uses allowlists, so a new component is refused until it has been reviewed. A custom
 # problem is checked later, once its objective exists.
-_UNCLIPPED = Condition(
+_PROBLEM_WITHOUT_CLIPPING = Condition(
     "a problem without per-sample gradient clipping",
-    lambda s: PROBLEMS.kind_of(s.problem) in PROBLEMS.builtin.keys() - PRIVATE_PROBLEMS,
-    "problem.kind",
+    _is_builtin_without_clipping,
+    setting="problem.kind",
 )
-_UNREVIEWED = Condition(
+_NON_PRIVATE_ESTIMATOR = Condition(
     "a variance-reduced or custom estimator",
-    lambda s: ESTIMATORS.kind_of(s.estimator) not in PRIVATE_ESTIMATORS,
-    "estimator.kind",
+    lambda run: ESTIMATORS.kind_of(run.estimator) not in PRIVATE_ESTIMATORS,
+    setting="estimator.kind",
 )
-_SHARED = Condition(
-    "[coding] with redundant or redrawn tasks", lambda s: s.coding != Cyclic(1, "fixed"), "coding"
+_SHARED_SUBSETS = Condition(
+    "[coding] with redundant or redrawn tasks",
+    lambda run: run.coding != Cyclic(load=1, tasks="fixed"),
+    setting="coding",
 )
-_UNSHARED = Condition("coding.load = 1 and fixed tasks", lambda s: not _SHARED.applies(s), "coding")
-_DRACO = Condition("DRACO", lambda s: isinstance(s.coding, DecodableCoding))
-_MINIBATCHES = Condition("[sampling] batch_size", lambda s: s.batch_size)
-_LOCAL_STEPS = Condition("[local] steps > 1", lambda s: s.local.steps > 1)
-_BUDGET = Condition("[local] budget_s", lambda s: s.local.budget_s)
-_OPTIMIZER = Condition("[local] optimizer", lambda s: s.local.optimizer)
-_OWN_MODEL = Condition('[estimator] into = "model"', lambda s: keeps_own_model(s.estimator))
-_REPLICATED = Condition(
-    "an estimator whose state the server mirrors", lambda s: s.estimator.replicated
+_ONE_FIXED_SUBSET = Condition(
+    "coding.load = 1 and fixed tasks",
+    lambda run: not _SHARED_SUBSETS.applies(run),
+    setting="coding",
 )
-_ON_MESSAGES = Condition('[attack] replaces = "message"', _targets_messages)
-_STATEFUL = Condition(
-    "a stateful estimator", lambda s: any(s.estimator.state_size), "estimator.kind"
+_DRACO = Condition("DRACO", lambda run: isinstance(run.coding, DecodableCoding))
+_MINIBATCHES = Condition("[sampling] batch_size", lambda run: run.batch_size)
+_LOCAL_STEPS = Condition("[local] steps > 1", lambda run: run.local.steps > 1)
+_TIME_BUDGET = Condition("[local] budget_s", lambda run: run.local.budget_s)
+_LOCAL_OPTIMIZER = Condition("[local] optimizer", lambda run: run.local.optimizer)
+_ERROR_INTO_MODEL = Condition(
+    '[estimator] into = "model"', lambda run: keeps_own_model(run.estimator)
+)
+_REPLICATED_STATE = Condition(
+    "an estimator whose state the server mirrors", lambda run: run.estimator.replicated
+)
+_ATTACK_ON_MESSAGES = Condition('[attack] replaces = "message"', _targets_messages)
+_STATEFUL_ESTIMATOR = Condition(
+    "a stateful estimator", lambda run: any(run.estimator.state_size), setting="estimator.kind"
 )
 _VARIANCE_REDUCED = Condition(
     "a variance-reduced estimator",
-    lambda s: s.estimator.uses_last_model or s.estimator.full_round_probability,
-    "estimator.kind",
+    lambda run: run.estimator.uses_last_model or run.estimator.full_round_probability,
+    setting="estimator.kind",
 )
-_MARINA = Condition(
-    "byz-vr-marina",
-    lambda s: s.estimator.uses_previous or s.estimator.sends_uncompressed(True, False),
-)
-_RANDOM = Condition(
+_MARINA = Condition("byz-vr-marina", _is_like_marina)
+_RANDOM_COMPRESSOR = Condition(
     "a compressor with per-device randomness",
-    lambda s: preserved_structure(s.compressor) == "nothing",
-    "compressor",
+    lambda run: preserved_structure(run.compressor) == "nothing",
+    setting="compressor",
 )
-_SEEDED = Condition('[compressor] index = "seeded"', lambda s: mask_scope(s.compressor) == "device")
-_TRUSTED = Condition(
+_PER_DEVICE_MASK = Condition(
+    '[compressor] index = "seeded"', lambda run: mask_scope(run.compressor) == "device"
+)
+_TRUSTED_DEVICE = Condition(
     "an aggregator with a trusted device",
-    lambda s: s.aggregator and isinstance(s.aggregator.rule, UsesTrustedDevice),
+    lambda run: run.aggregator and isinstance(run.aggregator.rule, UsesTrustedDevice),
 )
-_COMMAND = Condition("[attack] command", lambda s: hasattr(s.attack, "command"))
-_OMNISCIENT = Condition(
-    "an omniscient attack", lambda s: getattr(s.attack, "uses_honest_vectors", False), "attack.kind"
+_EXTERNAL_ATTACK = Condition("[attack] command", lambda run: hasattr(run.attack, "command"))
+_OMNISCIENT_ATTACK = Condition(
+    "an omniscient attack",
+    lambda run: getattr(run.attack, "uses_honest_vectors", False),
+    setting="attack.kind",
 )
 _OMNISCIENT_ON_STATE = Condition(
     "an omniscient attack on stateful devices",
-    lambda s: _OMNISCIENT.applies(s) and StateLayout(s.estimator, s.local.optimizer).on_devices,
+    lambda run: (
+        _OMNISCIENT_ATTACK.applies(run)
+        and StateLayout(run.estimator, run.local.optimizer).on_devices
+    ),
 )
 _OMNISCIENT_ON_MESSAGES = Condition(
     "an omniscient attack on compressed messages",
-    lambda s: _OMNISCIENT.applies(s) and _targets_messages(s),
+    lambda run: _OMNISCIENT_ATTACK.applies(run) and _targets_messages(run),
 )
-_REDRAW = Condition("[devices] redraw", lambda s: s.devices.redraw)
-_PER_ROUND = Condition("[devices] per_round", lambda s: s.devices.per_round)
-_CACHE = Condition("[devices] max_staleness", lambda s: s.devices.max_staleness)
+_REDRAWN_ATTACKERS = Condition("[devices] redraw", lambda run: run.devices.redraw)
+_DEVICE_SAMPLING = Condition("[devices] per_round", lambda run: run.devices.per_round)
+_ASYNCHRONOUS = Condition("[devices] max_staleness", lambda run: run.devices.max_staleness)
 _AUDITED_STATE = Condition(
     "[audit] with private device state, such as a momentum",
-    lambda s: s.audited and needs_commitments(StateLayout(s.estimator, s.local.optimizer)),
+    lambda run: run.audited and needs_commitments(StateLayout(run.estimator, run.local.optimizer)),
 )
-_INCREMENTS = Condition("ef14", lambda s: isinstance(s.estimator, Ef14))
-_ROSDHB = Condition("rosdhb", lambda s: isinstance(s.estimator, RoSdhb))
+_EF14 = Condition("ef14", lambda run: isinstance(run.estimator, Ef14))
+_ROSDHB = Condition("rosdhb", lambda run: isinstance(run.estimator, RoSdhb))
 _COMMON_MASK = Condition(
-    "a mask that all devices share", lambda s: mask_scope(s.compressor) == "round"
+    "a mask that all devices share", lambda run: mask_scope(run.compressor) == "round"
 )
-_SAMPLES = Condition("[devices] samples", lambda s: s.devices.samples)
-_CAP = Condition("[devices] cap", lambda s: s.devices.cap)
-_TOLERATED_WEIGHT = Condition(
+_VERIFIED_SAMPLES = Condition("[devices] samples", lambda run: run.devices.samples)
+_WEIGHT_CAP = Condition("[devices] cap", lambda run: run.devices.cap)
+_TOLERATED_FRACTION = Condition(
     "[devices] tolerate as a fraction of the samples",
-    lambda s: isinstance(s.devices.tolerate, float) and weights_by_samples(s.problem),
+    lambda run: isinstance(run.devices.tolerate, float) and weights_by_samples(run.problem),
 )
-_GRADIENT_METRICS = Condition("[evaluation] gradients", lambda s: s.evaluation.gradients)
-_SCRIPTS = Condition('[problem] kind = "external"', lambda s: isinstance(s.problem, External))
-_SCRIPT_COMMAND = Condition("[devices] command", lambda s: s.devices.command)
-_LOCAL = Condition("[local]", lambda s: s.local != Local())
+_GRADIENT_METRICS = Condition("[evaluation] gradients", lambda run: run.evaluation.gradients)
+_SCRIPTS = Condition('[problem] kind = "external"', lambda run: isinstance(run.problem, External))
+_SCRIPT_COMMAND = Condition("[devices] command", lambda run: run.devices.command)
+_LOCAL_TRAINING = Condition("[local]", lambda run: run.local != Local())
 _MODEL_CHANGES = Condition(
-    "[local] optimizer or a training script", lambda s: _OPTIMIZER.applies(s) or _SCRIPTS.applies(s)
+    "[local] optimizer or a training script",
+    lambda run: _LOCAL_OPTIMIZER.applies(run) or _SCRIPTS.applies(run),
 )
-_ON_DATA = Condition(
+_ATTACK_ON_DATA = Condition(
     "an attack on the data or its gradients",
-    lambda s: isinstance(s.attack, PoisonsData) or getattr(s.attack, "uses_gradients", False),
-    "attack.kind",
+    lambda run: isinstance(run.attack, PoisonsData) or getattr(run.attack, "uses_gradients", False),
+    setting="attack.kind",
 )
 _SCRIPT_PROCESSES = Condition(
     "training scripts in separate device processes",
-    lambda s: _SCRIPTS.applies(s) and s.runner in ("processes", "kubernetes"),
+    lambda run: _SCRIPTS.applies(run) and run.runner in ("processes", "kubernetes"),
 )
-_UNKNOWN_WEIGHTS = Condition(
+_ASYNC_SCRIPTS_WITHOUT_SAMPLES = Condition(
     "training scripts in asynchronous rounds",
-    lambda s: _SCRIPTS.applies(s) and s.devices.max_staleness and not s.devices.samples,
+    lambda run: _SCRIPTS.applies(run) and run.devices.max_staleness and not run.devices.samples,
 )
-_INPROCESS = Condition("the in-process engine", lambda s: s.runner == "inprocess")
-_KUBERNETES = Condition("comlad kubernetes", lambda s: s.runner == "kubernetes")
+_INPROCESS = Condition("the in-process engine", lambda run: run.runner == "inprocess")
+_KUBERNETES = Condition("comlad kubernetes", lambda run: run.runner == "kubernetes")
 
+# Reasons and fixes that several rows share.
 _ONE_GRADIENT = "privacy accounting covers only one gradient per record and round"
 _TWO_MODELS = "it compares the gradients at two models, which local steps do not provide"
-_IDENTICAL = "devices that share a subset must send identical vectors"
+_NEEDS_IDENTICAL = "devices that share a subset must send identical vectors"
 _USE_WEIGHTS = 'set problem.weights = "samples"'
-_SIMULATE = 'set privacy.mode = "simulated"'
-_SYNCHRONOUS = "set devices.max_staleness = 0"
-_WITH_BUDGET = f"{_SYNCHRONOUS} (with local steps, local.budget_s keeps slow devices on time)"
-_USE_KIND = 'set attack = { kind = "sign-flip" } or another built-in attack'
-_GROUP_NORM = "use GroupNorm"
+_USE_SIMULATED = 'set privacy.mode = "simulated"'
+_USE_SYNCHRONOUS = "set devices.max_staleness = 0"
+_USE_TIME_BUDGET = (
+    f"{_USE_SYNCHRONOUS} (with local steps, local.budget_s keeps slow devices on time)"
+)
+_USE_BUILTIN_ATTACK = 'set attack = { kind = "sign-flip" } or another built-in attack'
+_USE_GROUP_NORM = "use GroupNorm"
 _OWN_LOOP = "the script runs its own training loop"
-_ESTIMATORS = ", ".join(PRIVATE_ESTIMATORS)
-_PROBLEMS = ", ".join(PRIVATE_PROBLEMS)
+_PRIVATE_ESTIMATOR_NAMES = ", ".join(PRIVATE_ESTIMATORS)
+_PRIVATE_PROBLEM_NAMES = ", ".join(PRIVATE_PROBLEMS)
 
-# Each pair of features has a text of the form "REASON; FIX".
+# Each pair of conditions has a text of the form "REASON; FIX".
 _IMPOSSIBLE = {
-    (_SHARED, _SCRIPTS): "a script has only its own data; remove [coding]",
+    (_SHARED_SUBSETS, _SCRIPTS): "a script has only its own data; remove [coding]",
     (_AUDIT, _SCRIPTS): "the server cannot recompute a script's update; "
     "remove [audit] and use a robust aggregator",
     (_PRIVACY, _SCRIPTS): "comlad cannot bound the influence of a record on a script's update; "
     "remove [privacy] and use Opacus in the script",
-    (_LOCAL, _SCRIPTS): f"{_OWN_LOOP}; remove [local]",
+    (_LOCAL_TRAINING, _SCRIPTS): f"{_OWN_LOOP}; remove [local]",
     (_MINIBATCHES, _SCRIPTS): f"{_OWN_LOOP}; remove sampling.batch_size",
     (_VARIANCE_REDUCED, _SCRIPTS): f"{_TWO_MODELS}; remove [estimator]",
     (_GRADIENT_METRICS, _SCRIPTS): f"{_OWN_LOOP}; set evaluation.gradients = false",
-    (_ON_DATA, _SCRIPTS): f"only the script can access its data; {_USE_KIND}",
-    (_OMNISCIENT, _SCRIPT_PROCESSES): "the attack needs the honest updates, which only the other "
+    (_ATTACK_ON_DATA, _SCRIPTS): f"only the script can access its data; {_USE_BUILTIN_ATTACK}",
+    (
+        _OMNISCIENT_ATTACK,
+        _SCRIPT_PROCESSES,
+    ): "the attack needs the honest updates, which only the other "
     "devices' scripts can compute; "
     "use comlad run --engine inprocess, or an attack such as sign-flip",
-    (_TOLERATED_WEIGHT, _UNKNOWN_WEIGHTS): "the total number of samples is unknown until the "
+    (
+        _TOLERATED_FRACTION,
+        _ASYNC_SCRIPTS_WITHOUT_SAMPLES,
+    ): "the total number of samples is unknown until the "
     "slowest script has replied; "
     "set devices.tolerate = 1 or another number of devices, or set devices.samples",
     (_AUDIT, _PRIVACY): "the server cannot recompute secret noise; remove [audit]",
-    (_PATIENCE, _AUDIT): "an attacker could end the run before an audit catches it; "
+    (_EARLY_STOPPING, _AUDIT): "an attacker could end the run before an audit catches it; "
     "remove evaluation.patience",
-    (_SHARED, _PRIVACY): "a record would contribute to several updates; remove [coding]",
-    (_BUFFERS, _PRIVACY): f"the buffers would reveal the data without noise; {_GROUP_NORM}",
-    (_OMNISCIENT, _PROTECTED): f"the attacker cannot recompute secret noise; {_SIMULATE}",
-    (_REDRAW, _PROTECTED): "every device would run comlad-byzantine, which adds no secret noise; "
+    (_SHARED_SUBSETS, _PRIVACY): "a record would contribute to several updates; remove [coding]",
+    (
+        _MODEL_BUFFERS,
+        _PRIVACY,
+    ): f"the buffers would reveal the data without noise; {_USE_GROUP_NORM}",
+    (
+        _OMNISCIENT_ATTACK,
+        _PROTECTED_PRIVACY,
+    ): f"the attacker cannot recompute secret noise; {_USE_SIMULATED}",
+    (
+        _REDRAWN_ATTACKERS,
+        _PROTECTED_PRIVACY,
+    ): "every device would run comlad-byzantine, which adds no secret noise; "
     "set devices.redraw = false",
-    (_AUDIT, _OWN_DATA): "the server cannot recompute an update without the data; "
+    (_AUDIT, _DATA_ON_DEVICES): "the server cannot recompute an update without the data; "
     "remove [audit] and use a robust aggregator",
-    (_REDRAW, _AUDIT): "every device would attack in some round, so audits would exclude them all; "
+    (
+        _REDRAWN_ATTACKERS,
+        _AUDIT,
+    ): "every device would attack in some round, so audits would exclude them all; "
     "set devices.redraw = false; for occasional attacks, use attack.schedule",
     (_GPU, _AUDIT): "its floating-point rounding could make honest devices fail an audit; "
     'set problem.device = "cpu"',
     (_ALL_CORES, _AUDIT): "floating-point rounding would depend on the number of cores; "
     "set problem.all_cores = false",
-    (_SHARED, _OWN_DATA): "a device has only its own data; remove [coding]",
-    (_GRADIENT_METRICS, _OWN_DATA): "the server has no training data; "
+    (_SHARED_SUBSETS, _DATA_ON_DEVICES): "a device has only its own data; remove [coding]",
+    (_GRADIENT_METRICS, _DATA_ON_DEVICES): "the server has no training data; "
     "set evaluation.gradients = false",
-    (_HONEST_SPLIT, _SHARED): "Byzantine devices would also compute honest subsets; "
+    (_HONEST_SPLIT, _SHARED_SUBSETS): "Byzantine devices would also compute honest subsets; "
     'set problem.split_among = "all"',
-    (_HONEST_SPLIT, _REDRAW): "the set of honest devices changes every round; "
+    (_HONEST_SPLIT, _REDRAWN_ATTACKERS): "the set of honest devices changes every round; "
     'set problem.split_among = "all"',
-    (_PER_ROUND, _TRUSTED): "the trusted device must participate in every round; "
+    (_DEVICE_SAMPLING, _TRUSTED_DEVICE): "the trusted device must participate in every round; "
     "remove devices.per_round",
-    (_PER_ROUND, _MARINA): "each update builds on the previous round, so every device must "
+    (_DEVICE_SAMPLING, _MARINA): "each update builds on the previous round, so every device must "
     "participate; remove devices.per_round",
-    (_CACHE, _INCREMENTS): "ef14 sends increments, and the server would reapply a cached increment "
-    f'in every round; {_WITH_BUDGET}, or use estimator.kind = "ef21"',
-    (_CACHE, _ROSDHB): f"rosdhb needs a reply from every device in every round; {_SYNCHRONOUS}",
-    (_CACHE, _COMMON_MASK): "updates from different rounds would have different coordinates; "
-    f"{_WITH_BUDGET}, or let each device choose its own coordinates",
-    (_CACHE, _DRACO): f"decoding needs the gradients of a single model; {_SYNCHRONOUS}",
-    (_CACHE, _MARINA): f"each update builds on the previous round; {_SYNCHRONOUS}",
-    (_CACHE, _REDRAW): "the cache would collect attacks from more than f devices; "
-    "set devices.redraw = false",
-    (_TOLERATED_WEIGHT, _PER_ROUND): "that fraction could be a majority within one round; "
+    (
+        _ASYNCHRONOUS,
+        _EF14,
+    ): "ef14 sends increments, and the server would reapply a cached increment "
+    f'in every round; {_USE_TIME_BUDGET}, or use estimator.kind = "ef21"',
+    (
+        _ASYNCHRONOUS,
+        _ROSDHB,
+    ): f"rosdhb needs a reply from every device in every round; {_USE_SYNCHRONOUS}",
+    (
+        _ASYNCHRONOUS,
+        _COMMON_MASK,
+    ): "updates from different rounds would have different coordinates; "
+    f"{_USE_TIME_BUDGET}, or let each device choose its own coordinates",
+    (_ASYNCHRONOUS, _DRACO): f"decoding needs the gradients of a single model; {_USE_SYNCHRONOUS}",
+    (_ASYNCHRONOUS, _MARINA): f"each update builds on the previous round; {_USE_SYNCHRONOUS}",
+    (
+        _ASYNCHRONOUS,
+        _REDRAWN_ATTACKERS,
+    ): "the cache would collect attacks from more than f devices; set devices.redraw = false",
+    (_TOLERATED_FRACTION, _DEVICE_SAMPLING): "that fraction could be a majority within one round; "
     "set devices.tolerate = 1 or another number of devices",
-    (_OPTIMIZER, _DRACO): f"{_IDENTICAL}, but their optimizer states differ; remove [local]",
-    (_BUDGET, _DRACO): f"{_IDENTICAL}, but their speeds differ; remove local.budget_s",
-    (_STATEFUL, _DRACO): "decoding needs the gradients of a single round; remove [estimator]",
-    (_RANDOM, _DRACO): f"{_IDENTICAL}; "
+    (
+        _LOCAL_OPTIMIZER,
+        _DRACO,
+    ): f"{_NEEDS_IDENTICAL}, but their optimizer states differ; remove [local]",
+    (_TIME_BUDGET, _DRACO): f"{_NEEDS_IDENTICAL}, but their speeds differ; remove local.budget_s",
+    (
+        _STATEFUL_ESTIMATOR,
+        _DRACO,
+    ): "decoding needs the gradients of a single round; remove [estimator]",
+    (_RANDOM_COMPRESSOR, _DRACO): f"{_NEEDS_IDENTICAL}; "
     'remove [compressor], or use random-sparsification with index = "common"',
-    (_VARIANCE_REDUCED, _OPTIMIZER): f"{_TWO_MODELS}; remove [local]",
+    (_VARIANCE_REDUCED, _LOCAL_OPTIMIZER): f"{_TWO_MODELS}; remove [local]",
     (_VARIANCE_REDUCED, _LOCAL_STEPS): f"{_TWO_MODELS}; set local.steps = 1",
-    (_ON_MESSAGES, _REPLICATED): "the attacker's state would no longer match the server's copy; "
+    (
+        _ATTACK_ON_MESSAGES,
+        _REPLICATED_STATE,
+    ): "the attacker's state would no longer match the server's copy; "
     'set attack.replaces = "update"',
-    (_REDRAW, _COMMAND): "an external attacker is Byzantine in every round; "
+    (_REDRAWN_ATTACKERS, _EXTERNAL_ATTACK): "an external attacker is Byzantine in every round; "
     "set devices.redraw = false",
-    (_COMMAND, _INPROCESS): "an external attacker needs a server to connect to; "
+    (_EXTERNAL_ATTACK, _INPROCESS): "an external attacker needs a server to connect to; "
     "use --engine processes",
 }
 _NOT_IMPLEMENTED = {
-    (_OPTIMIZER, _PRIVACY): f"{_ONE_GRADIENT}; remove [local]",
+    (_LOCAL_OPTIMIZER, _PRIVACY): f"{_ONE_GRADIENT}; remove [local]",
     (_LOCAL_STEPS, _PRIVACY): f"{_ONE_GRADIENT}; set local.steps = 1",
     (_MINIBATCHES, _PRIVACY): "privacy accounting assumes full batches, because the server knows "
     "which samples are drawn; remove sampling.batch_size",
-    (_UNREVIEWED, _PRIVACY): f"{_ONE_GRADIENT}; "
-    f'set estimator.kind = "plain" (supported: {_ESTIMATORS})',
-    (_UNCLIPPED, _PRIVACY): "the influence of a record would be unbounded; "
-    f'set problem.kind = "softmax-regression" (supported: {_PROBLEMS})',
-    (_BUFFERS, _AUDIT): "audits do not recompute buffers; "
-    f'{_GROUP_NORM}, or in a vision model set problem.batch_norm = "frozen"',
-    (_PRIVATE_DATA, _KUBERNETES): "the pods share one data volume and keep no privacy ledger; "
-    f"{_SIMULATE}, or let each data owner run comlad-device --ledger",
-    (_PER_ROUND, _DRACO): "decoding needs all devices; remove devices.per_round",
-    (_PER_ROUND, _OMNISCIENT_ON_STATE): "the attacker must simulate every honest device in every "
-    "round; remove devices.per_round",
-    (_CACHE, _AUDITED_STATE): "an audited device must upload that state, so rounds would wait for "
+    (_NON_PRIVATE_ESTIMATOR, _PRIVACY): f"{_ONE_GRADIENT}; "
+    f'set estimator.kind = "plain" (supported: {_PRIVATE_ESTIMATOR_NAMES})',
+    (_PROBLEM_WITHOUT_CLIPPING, _PRIVACY): "the influence of a record would be unbounded; "
+    f'set problem.kind = "softmax-regression" (supported: {_PRIVATE_PROBLEM_NAMES})',
+    (_MODEL_BUFFERS, _AUDIT): "audits do not recompute buffers; "
+    f'{_USE_GROUP_NORM}, or in a vision model set problem.batch_norm = "frozen"',
+    (
+        _PRIVACY_ON_DEVICE_DATA,
+        _KUBERNETES,
+    ): "the pods share one data volume and keep no privacy ledger; "
+    f"{_USE_SIMULATED}, or let each data owner run comlad-device --ledger",
+    (_DEVICE_SAMPLING, _DRACO): "decoding needs all devices; remove devices.per_round",
+    (
+        _DEVICE_SAMPLING,
+        _OMNISCIENT_ON_STATE,
+    ): "the attacker must simulate every honest device in every round; remove devices.per_round",
+    (
+        _ASYNCHRONOUS,
+        _AUDITED_STATE,
+    ): "an audited device must upload that state, so rounds would wait for "
     "stragglers and ban devices that are offline; "
-    f'{_WITH_BUDGET}, or use estimator.kind = "plain" without a local optimizer',
-    (_SEEDED, _OMNISCIENT_ON_MESSAGES): "the attacker does not know the honest devices' masks; "
-    'set compressor.index = "common"',
-    (_COMMAND, _KUBERNETES): f"the pods only run comlad-byzantine; {_USE_KIND}",
+    f'{_USE_TIME_BUDGET}, or use estimator.kind = "plain" without a local optimizer',
+    (
+        _PER_DEVICE_MASK,
+        _OMNISCIENT_ON_MESSAGES,
+    ): 'the attacker does not know the honest devices\' masks; set compressor.index = "common"',
+    (_EXTERNAL_ATTACK, _KUBERNETES): f"the pods only run comlad-byzantine; {_USE_BUILTIN_ATTACK}",
 }
-# The first feature cannot run without the second.
+# The first condition cannot run without the second.
 _REQUIRED = {
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
-    (_PROTECTED, _OWN_DATA): f"otherwise the server already has the data; {_SIMULATE}",
-    (_WEIGHTS, _UNSHARED): "weights are per device, so each device must keep a single subset; "
+    (
+        _PROTECTED_PRIVACY,
+        _DATA_ON_DEVICES,
+    ): f"otherwise the server already has the data; {_USE_SIMULATED}",
+    (
+        _SAMPLE_WEIGHTS,
+        _ONE_FIXED_SUBSET,
+    ): "weights are per device, so each device must keep a single subset; "
     'set problem.weights = "scaled"',
-    (_SAMPLES, _WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
-    (_CAP, _WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
-    (_OWN_MODEL, _MODEL_CHANGES): "without one, an update is a gradient instead of a model "
+    (_VERIFIED_SAMPLES, _SAMPLE_WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
+    (_WEIGHT_CAP, _SAMPLE_WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
+    (_ERROR_INTO_MODEL, _MODEL_CHANGES): "without one, an update is a gradient instead of a model "
     'difference; set estimator.into = "update"',
 }
 
-_TABLES = {"impossible": _IMPOSSIBLE, "not implemented": _NOT_IMPLEMENTED, "required": _REQUIRED}
-CONFLICTS = tuple(
-    Conflict(kind, a, b, *text.split("; ", 1))
-    for kind, table in _TABLES.items()
-    for (a, b), text in table.items()
+
+def _conflicts(kind: str, table: dict[tuple[Condition, Condition], str]) -> list[Conflict]:
+    rows = []
+    for (a, b), text in table.items():
+        reason, fix = text.split("; ", maxsplit=1)
+        rows.append(Conflict(kind=kind, a=a, b=b, reason=reason, fix=fix))
+    return rows
+
+
+CONFLICTS = (
+    *_conflicts("impossible", _IMPOSSIBLE),
+    *_conflicts("not implemented", _NOT_IMPLEMENTED),
+    *_conflicts("required", _REQUIRED),
 )

@@ -44,7 +44,14 @@ class ExternalAttack:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """Everything that determines the result of a run; it checks that the parts fit together."""
+    """Everything that determines the result of a run.
+
+    The fields are the tables and top-level keys of an experiment file; see
+    docs/reference/configuration.md. No data is loaded until `prepare` is called.
+
+    Raises:
+        ConfigError: A value is out of range, or the components do not fit together.
+    """
 
     name: str
     seed: int
@@ -125,8 +132,10 @@ class Experiment:
     @property
     def trigger(self) -> Trigger | None:
         """The backdoor trigger whose `attack_success_rate` is measured."""
-        own = getattr(self.attack, "trigger", None)
-        return self.evaluation.trigger or (own if isinstance(own, Trigger) else None)
+        if self.evaluation.trigger is not None:
+            return self.evaluation.trigger
+        attack_trigger = getattr(self.attack, "trigger", None)
+        return attack_trigger if isinstance(attack_trigger, Trigger) else None
 
     @property
     def keeps_subsets(self) -> bool:
@@ -140,16 +149,22 @@ class Experiment:
 
     @property
     def subsets_per_device(self) -> int:
-        everyone = np.arange(self.devices.count)
-        return int(self.coding.subsets(everyone[:1], everyone).shape[1])
+        """The number of subsets that a device computes in each round."""
+        all_devices = np.arange(self.devices.count)
+        subsets = self.coding.subsets(all_devices[:1], all_devices)  # one row, for the first device
+        return int(subsets.shape[1])
 
     def simulation_warnings(self) -> list[str]:
         """Warnings about the settings that the in-process engine cannot follow."""
         network = self.network
-        count = self.devices.count
-        warnings = [] if network is None else network.simulation_warnings()
-        computers = [] if network is None else network.computers(count, self.seed)
-        if self.local.budget_s and not any(each.seconds for each in computers):
+        warnings = []
+        steps_take_time = False
+        if network is not None:
+            warnings = network.simulation_warnings()
+            computers = network.computers(self.devices.count, self.seed)
+            steps_take_time = any(computer.seconds for computer in computers)
+
+        if self.local.budget_s and not steps_take_time:
             warnings.append(
                 "[local] budget_s has no effect, because simulated steps take no time; "
                 'set network.compute_s, or use the engine "processes"'
@@ -172,14 +187,21 @@ class Experiment:
         """Load the data, and split it into one subset per device according to `split_among`."""
         problem = self.problem
         devices = self.devices
-        would_be_lost = self.keeps_subsets and devices.byzantine_count and not devices.redraw
-        if not (would_be_lost and isinstance(problem, SampleData) and problem.splits_among_honest):
+        # In this case, no honest device would ever train on the subsets of the attackers.
+        attackers_keep_subsets = (
+            self.keeps_subsets and devices.byzantine_count > 0 and not devices.redraw
+        )
+        if not attackers_keep_subsets:
             return problem.load(devices.count, self.seed)
+        if not isinstance(problem, SampleData) or not problem.splits_among_honest:
+            return problem.load(devices.count, self.seed)
+
         data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
         return data.with_copies(self.byzantine, run_generator(seed, RandomStream.COPIES))
 
     def _check_tolerance(self) -> None:
+        """Raise ConfigError unless the run can withstand the attackers that it should tolerate."""
         devices = self.devices
         aggregator = self.aggregator
         key = "[devices] tolerate"
@@ -190,21 +212,30 @@ class Experiment:
         elif devices.tolerate and not devices.tolerated:
             hint = f"this fraction of {devices.count} devices rounds down to 0"
             raise invalid(key, devices.tolerate, "must cover at least one device", hint)
+
         with error_context("[aggregator]"):
             aggregator.check_run(devices.aggregated, devices.tolerated_per_round)
-            if isinstance(rule := aggregator.rule, UsesTrustedDevice) and not devices.redraw:
+            rule = aggregator.rule
+            if isinstance(rule, UsesTrustedDevice) and not devices.redraw:
                 is_honest = rule.trusted not in self.byzantine
                 require(is_honest, "trusted", rule.trusted, "must be an honest device")
-        cached = devices.participants * (devices.max_staleness + 1)
+
+        if devices.max_staleness:
+            self._check_cache_size()
+
+        if isinstance(self.coding, DecodableCoding):
+            correctable = self.coding.max_byzantine(devices.count)
+            if devices.tolerated > correctable:
+                requirement = f"must be at most {correctable} for this gradient code"
+                hint = "increase coding.load to correct more Byzantine devices"
+                raise invalid(key, devices.tolerated, requirement, hint)
+
+    def _check_cache_size(self) -> None:
+        """Raise ConfigError if asynchronous rounds cache too few updates for the aggregator."""
+        devices = self.devices
         f = devices.tolerated
-        if devices.max_staleness and (
-            cached <= 2 * f or aggregator.shortfall(min(cached, devices.count), f)
-        ):
+        cached = devices.participants * (devices.max_staleness + 1)
+        if cached <= 2 * f or self.aggregator.shortfall(min(cached, devices.count), f):
             requirement = f"must be larger, because at most {cached} updates would be cached"
             hint = f"the aggregator needs more to withstand {f} attackers"
             raise invalid("[devices] max_staleness", devices.max_staleness, requirement, hint)
-        if isinstance(self.coding, DecodableCoding):
-            most = self.coding.max_byzantine(devices.count)
-            f = devices.tolerated
-            hint = "increase coding.load to correct more Byzantine devices"
-            require(f <= most, key, f, f"must be at most {most} for this gradient code", hint)

@@ -31,8 +31,11 @@ class Loaded:
         """The same run, with objectives that use these buffers; None keeps the initial ones."""
         if buffers is None or not len(buffers):
             return self
-        objective, evaluated = (x.with_buffers(buffers) for x in (self.objective, self.evaluated))
-        return replace(self, objective=objective, evaluated=evaluated)
+        return replace(
+            self,
+            objective=self.objective.with_buffers(buffers),
+            evaluated=self.evaluated.with_buffers(buffers),
+        )
 
     @property
     def all_data(self) -> Data:
@@ -73,15 +76,18 @@ class Feature:
         return ()
 
     def adapt(self, method: Method) -> Method:
+        """Return the stages of a round with the changes that the feature needs."""
         return method
 
     def method_warnings(self, method: Method) -> Iterable[str]:
+        """The warnings that depend on the data or on the stages of a round."""
         return ()
 
     def configure(self, roster: Roster) -> None:
         """Set up a new roster."""
 
     def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
+        """Create the feature's round hooks, from their `saved` states if the run is resumed."""
         return ()
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:

@@ -32,7 +32,8 @@ def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prep
     problem = prepared.experiment.problem
     assert is_on_devices(problem)
     scaled, warnings = with_common_scales(problem, stated, experiment.devices.tolerated)
-    return _with_warnings(prepare(replace(experiment, problem=cast("Problem", scaled))), warnings)
+    experiment = replace(experiment, problem=cast("Problem", scaled))
+    return _with_warnings(prepare(experiment), warnings)
 
 
 def with_earlier_scales(prepared: Prepared, table: Mapping[str, Any]) -> Prepared:
@@ -51,30 +52,44 @@ def with_device_data(
 ) -> Prepared:
     """Load the devices' own samples, so that all devices can run on this machine.
 
-    `source` is as in the key `data`, with {device} for the ID; ConfigError is raised if it does not
-    fit. The `reporting` devices hold out samples to report metrics on. Only the `devices` (default:
-    all) get samples, and the updates of the others are meaningless.
+    Args:
+        prepared: A run with [problem] data = "devices".
+        source: A data source as in the key `data`, with {device} in place of the device ID.
+        reporting: The devices that hold out samples to report metrics on.
+        devices: The devices whose samples are read (default: all). The updates of any other
+            device are meaningless.
+
+    Raises:
+        ConfigError: The experiment has central data, or the samples do not fit the problem.
     """
     problem = prepared.experiment.problem
     count = prepared.experiment.devices.count
     if not is_on_devices(problem):
         message = '--data requires [problem] data = "devices"; set that key or remove the option'
         raise ConfigError(message, key="--data", code="conflict")
+
     samples = read_device_samples(problem, source, devices or range(count))
     if open_columns(problem):
-        stated = {i: scales for i in samples if (scales := disclosed_scales(problem, samples[i]))}
-        prepared = _with_warnings(with_stated_scales(prepared, stated), prepared.data.warnings)
+        stated = {}
+        for device, device_samples in samples.items():
+            scales = disclosed_scales(problem, device_samples)
+            if scales:
+                stated[device] = scales
+        earlier_warnings = prepared.data.warnings
+        prepared = _with_warnings(with_stated_scales(prepared, stated), earlier_warnings)
         problem = prepared.experiment.problem
         assert is_on_devices(problem)
     else:
         prepared = _with_warnings(prepared, scale_warnings(problem, samples))
     prepared = _with_warnings(prepared, device_column_warnings(problem, samples))
+
     arrays = device_arrays(problem, samples, count)
     held_out: dict[int, Arrays] = {}
     if reporting:
         keys = {device: device_key(prepared.experiment.seed, device) for device in reporting}
         arrays, held_out = hold_out(problem, arrays, keys)
     arrays = _without_empty_subsets(arrays)
+
     objective = cast("Problem", problem).objective(replace(prepared.data, train=arrays))
     if len(samples) == count:
         objective.check_batches(prepared.method.local.minibatches.size)
@@ -90,10 +105,16 @@ def _without_empty_subsets(arrays: Arrays) -> Arrays:
     sizes = arrays["sizes"].astype(np.int64)
     if sizes.min() > 0:
         return arrays
-    empty = np.cumsum(sizes)[sizes == 0]
-    samples = {x: np.insert(arrays[x], empty, arrays[x][0], 0) for x in ("features", "labels")}
-    sizes = np.maximum(sizes, 1)
-    return {**arrays, **samples, "sizes": sizes, "scales": 1 / sizes}
+
+    positions = np.cumsum(sizes)[sizes == 0]
+    filled = dict(arrays)
+    for name in ("features", "labels"):
+        first_sample = arrays[name][0]
+        filled[name] = np.insert(arrays[name], positions, first_sample, axis=0)
+    filled_sizes = np.maximum(sizes, 1)
+    filled["sizes"] = filled_sizes
+    filled["scales"] = 1 / filled_sizes
+    return filled
 
 
 def _with_warnings(prepared: Prepared, warnings: Sequence[str]) -> Prepared:

@@ -21,108 +21,164 @@ from comlad.compression import (
     matches_its_bytes,
     preserved_structure,
 )
-from comlad.config import error_context, replaces_only, require, unknown
+from comlad.config import error_context, invalid, replaces_only, unknown
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import ESTIMATORS, CompressionBounds, Estimator, LocalGradient, ServerContext
+from comlad.estimators import (
+    ESTIMATORS,
+    CompressionBounds,
+    Estimator,
+    LocalGradient,
+    ServerContext,
+    Vector,
+)
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.device_data import load_data
 from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
-from comlad.problems import FiniteSumObjective, Objective, Pretrained
+from comlad.problems import Data, FiniteSumObjective, Objective, Pretrained, Problem
 from comlad.rng import RandomStream, run_generator
-from comlad.runs import SITE_PREFIX
+from comlad.runs import SITE_PREFIX, Evaluation
 from comlad.steps import DependsOnRounds
 
 
 def prepare(experiment: Experiment) -> Prepared:
-    """Load the data and resolve the defaults; raises ConfigError if the data does not fit."""
+    """Load the data of an experiment, and fill in the defaults that depend on it.
+
+    Raises:
+        ConfigError: The data cannot be loaded, or a component does not fit the data or the model.
+    """
     with error_context("[problem]"):
         try:
             if isinstance(experiment.problem, Pretrained):
                 experiment = replace(experiment, problem=experiment.problem.pinned())
-            problem, data, shown = load_data(experiment)
-            objective = problem.objective(shown)
-            is_preset = any("sampling.batch_size" in x for x in experiment.filled_in.values())
-            if is_preset and not isinstance(objective, FiniteSumObjective):  # it has no samples
-                experiment = replace(experiment, sampling=Sampling())
+            problem, data, server_data = load_data(experiment)
+            objective = problem.objective(server_data)
+            experiment = _without_unusable_batch_size(experiment, objective)
             if data.train:
                 objective.check_batches(experiment.sampling.batch_size)
         except MemoryError as error:
             message = f"the data does not fit in memory ({error})"
             raise ConfigError(message, code="unavailable") from error
-    with error_context("[downlink]"):
-        experiment.downlink.check(objective.dimension, objective.dtype)
-    with error_context("[compressor]"):
-        compressor = _checked_compressor(experiment, objective)
-    with error_context("[sampling]"):
-        is_unknown = is_on_devices(problem) and experiment.sampling.batch_size is not None
-        share = None if is_unknown else experiment.sampling.share(objective)
-    bounds = _bounds(compressor, experiment.coding.width(objective.dimension), share)
-    estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves
-    if isinstance(step := experiment.step, DependsOnRounds):
-        with error_context("[step]"):
-            step = step.resolved(experiment.rounds)
-    evaluation = experiment.evaluation.resolved(objective)
-    distinct = shown.without_copies()  # the loss counts each sample once
-    whole = objective if distinct is shown else problem.objective(distinct)
-    with error_context("[evaluation]"):
-        evaluated = evaluation.objective(problem, distinct, whole, experiment.seed)
-    if evaluated is whole:
-        evaluation = replace(evaluation, samples="all")
-    resolved: dict[str, Any] = {"compressor": compressor, "estimator": estimator, "step": step}
+
+    resolved = _resolved_components(experiment, objective)
+    evaluation, evaluated = _resolved_evaluation(experiment, problem, server_data, objective)
     experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
     for feature in Prepared(experiment, data, objective, evaluated).features:
         experiment = replace(experiment, **feature.resolved())
+
     if len(objective.initial_buffers()):
         experiment.check_compatibility(has_buffers=True)
     _check_custom_components(experiment, objective)
     if experiment.start_from is not None:
         read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
+
     prepared = Prepared(experiment, data, objective, evaluated)
     prepared.check_features()
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
-    if (name := evaluation.monitored) and not name.startswith(SITE_PREFIX):
-        metrics = prepared.evaluate(prepared.initial_model(), buffers=buffers)
-        if name not in metrics:
-            with error_context("[evaluation]"):
-                raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
+    _check_monitored_metric(prepared, buffers)
     return prepared
 
 
+def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -> Experiment:
+    """Drop a preset's batch size if the objective has no samples to draw."""
+    is_from_preset = any("sampling.batch_size" in keys for keys in experiment.filled_in.values())
+    if is_from_preset and not isinstance(objective, FiniteSumObjective):
+        return replace(experiment, sampling=Sampling())
+    return experiment
+
+
+def _resolved_components(experiment: Experiment, objective: Objective) -> dict[str, Any]:
+    """The fields `compressor`, `estimator` and `step`, checked and with their defaults."""
+    with error_context("[downlink]"):
+        experiment.downlink.check(objective.dimension, objective.dtype)
+    with error_context("[compressor]"):
+        compressor = _checked_compressor(experiment, objective)
+
+    with error_context("[sampling]"):
+        if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
+            batch_fraction = None  # only the devices know their sample counts
+        else:
+            batch_fraction = experiment.sampling.share(objective)
+    width = experiment.coding.width(objective.dimension)
+    bounds = _bounds(compressor, width, batch_fraction)
+    estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves
+
+    step = experiment.step
+    if isinstance(step, DependsOnRounds):
+        with error_context("[step]"):
+            step = step.resolved(experiment.rounds)
+    return {"compressor": compressor, "estimator": estimator, "step": step}
+
+
+def _resolved_evaluation(
+    experiment: Experiment, problem: Problem, data: Data, objective: Objective
+) -> tuple[Evaluation, Objective]:
+    """[evaluation] with its defaults, and the objective on the samples that it evaluates."""
+    evaluation = experiment.evaluation.resolved(objective)
+    distinct = data.without_copies()  # the loss counts each sample once
+    whole = objective if distinct is data else problem.objective(distinct)
+    with error_context("[evaluation]"):
+        evaluated = evaluation.objective(problem, data=distinct, whole=whole, seed=experiment.seed)
+    if evaluated is whole:
+        evaluation = replace(evaluation, samples="all")
+    return evaluation, evaluated
+
+
+def _check_monitored_metric(prepared: Prepared, buffers: Vector) -> None:
+    """Raise ConfigError if the metric that selects the best model does not exist."""
+    name = prepared.evaluation.monitored
+    if not name or name.startswith(SITE_PREFIX):  # site metrics are unknown until devices report
+        return
+    metrics = prepared.evaluate(prepared.initial_model(), buffers=buffers)
+    if name not in metrics:
+        with error_context("[evaluation]"):
+            raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
+
+
 def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
+    """The compressor with its default dtype; raises ConfigError if it does not fit the run."""
     coding = experiment.coding
     compressor = experiment.compressor
     width = coding.width(objective.dimension)
     dtype = coded_dtype(coding, objective.dtype)
-    *first, last = chain_stages(compressor)
+
+    *leading, last = chain_stages(compressor)
     if isinstance(last, Identity) and last.dtype is None:
         last = replace(last, dtype="float32" if dtype == np.float32 else "float64")
-        compressor = chain_compressors([*first, last])
+        compressor = chain_compressors([*leading, last])
+
     compressor.check(width)
-    if not set(map(type, chain_stages(compressor))) <= set(COMPRESSORS.builtin.values()):
+    builtin = COMPRESSORS.builtin.values()
+    if any(type(stage) not in builtin for stage in chain_stages(compressor)):
         _check_compressor_bytes(compressor, width, dtype)
     # The compatibility table covers the codes that require equality.
     if isinstance(coding, DecodableCoding) and coding.requires != "equality":
-        _check_linear(compressor, width // objective.dimension)
+        _check_linear(compressor, parts=width // objective.dimension)
     return compressor
 
 
-def _bounds(compressor: Compressor, width: int, share: float | None) -> CompressionBounds:
+def _bounds(compressor: Compressor, width: int, batch_fraction: float | None) -> CompressionBounds:
+    """The error bounds of a compressor, from which an estimator derives its defaults."""
     stages = chain_stages(compressor)
-    bounded = [stage for stage in stages if isinstance(stage, HasErrorBounds)]
+    bounded_stages = [stage for stage in stages if isinstance(stage, HasErrorBounds)]
+    is_biased = any(
+        stage.delta(width) is None and stage.alpha(width) is not None for stage in bounded_stages
+    )
+
     # A custom second stage without bounds is trusted, just as it would be on its own.
-    judged = compressor if len(bounded) == len(stages) else stages[0]
-    bounds = judged if isinstance(judged, HasErrorBounds) else None
+    source = compressor if len(bounded_stages) == len(stages) else stages[0]
+    bounds = source if isinstance(source, HasErrorBounds) else None
+    has_common_mask = mask_scope(compressor) == "round"
     return CompressionBounds(
         compressor=_kinds(compressor),
         known=bounds is not None,
-        biased=any(x.delta(width) is None and x.alpha(width) is not None for x in bounded),
+        biased=is_biased,
         delta=None if bounds is None else bounds.delta(width),
         alpha=None if bounds is None else bounds.alpha(width),
-        batch_fraction=share,
-        same_coordinates=mask_scope(compressor) == "round" or not isinstance(stages[0], Sparsifier),
+        batch_fraction=batch_fraction,
+        same_coordinates=has_common_mask or not isinstance(stages[0], Sparsifier),
     )
 
 
@@ -132,14 +188,18 @@ def _kinds(compressor: Compressor) -> str:
 
 def _check_linear(compressor: Compressor, parts: int) -> None:
     """Raise ConfigError unless a linear code with `parts` real parts survives the compressor."""
-    is_linear = preserved_structure(compressor) == "linearity"
-    hint = 'use identity or random-sparsification with index = "common", both with dtype float64'
-    requirement = "must be linear for this gradient code"
-    require(is_linear, "kind", _kinds(compressor), requirement, hint, code="conflict")
-    if isinstance(compressor, SupportsMask) and compressor.mask_scope == "round":
-        found = compressor.parts
+    if preserved_structure(compressor) != "linearity":
+        requirement = "must be linear for this gradient code"
+        hint = (
+            'use identity or random-sparsification with index = "common", both with dtype float64'
+        )
+        raise invalid("kind", _kinds(compressor), requirement, hint, code="conflict")
+
+    if not isinstance(compressor, SupportsMask) or compressor.mask_scope != "round":
+        return
+    if compressor.parts != parts:
         hint = "real and imaginary parts must be kept together"
-        require(found == parts, "parts", found, f"must be {parts}", hint, code="conflict")
+        raise invalid("parts", compressor.parts, f"must be {parts}", hint, code="conflict")
 
 
 def _check_custom_components(experiment: Experiment, objective: Objective) -> None:
@@ -164,6 +224,7 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
 
 
 def _require_both(component: object, method: str, used: str, when: str = "in most runs") -> None:
+    """Raise ConfigError if a subclass overrides `method`, but the run calls `used` instead."""
     if replaces_only(type(component), method, used):
         message = f"{type(component).__name__} overrides {method} but not {used}, which is called"
         raise ConfigError(f"{message} instead {when}; override both", code="missing")
@@ -173,16 +234,20 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
     """Run one round to detect undeclared state, which would be neither kept nor restored."""
     vector = np.ones(width, objective.dtype)
     local = LocalGradient(np.ones(objective.dimension, objective.dtype), vector)
-    residual, device = estimator.residual(*estimator.update(local, {}))
-    device = estimator.commit(residual, vector, device)
-    _, server = estimator.reconstruct(vector, {}, ServerContext())
+    residual, device_state = estimator.residual(*estimator.update(local, {}))
+    device_state = estimator.commit(residual, vector, device_state)
+    _, server_state = estimator.reconstruct(vector, {}, ServerContext())
+
     size = estimator.state_size
-    if len(server) > size.server or len(device) > size.device:
-        fix = f"declare StateSize(server={len(server)}, device={len(device)})"
+    if len(server_state) > size.server or len(device_state) > size.device:
+        fix = f"declare StateSize(server={len(server_state)}, device={len(device_state)})"
         message = f"declares state_size = {size}, but keeps more vectors; {fix}"
         raise ConfigError(message, code="mismatch")
-    first, later = (estimator.sends_uncompressed(False, first) for first in (True, False))
-    if first != later and not any(estimator.state_size):
+
+    is_full_round = False
+    answers = {estimator.sends_uncompressed(is_full_round, is_first) for is_first in (True, False)}
+    depends_on_first = len(answers) > 1
+    if depends_on_first and not any(size):
         message = "treats the first update specially in sends_uncompressed, which requires state"
         raise ConfigError(f"{message}; declare a state_size", code="missing")
 
@@ -191,16 +256,20 @@ def _check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[
     """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
     rng = run_generator(0, RandomStream.DATA)
     key = bytes(16)
-    payload = compressor.compress(rng.normal(size=width).astype(dtype), Draws(lambda: rng, key))
+    vector = rng.normal(size=width).astype(dtype)
+    payload = compressor.compress(vector, Draws(lambda: rng, key))
+
     for data in (payload.value_bytes, payload.index_bytes):
         if not isinstance(data, Buffer) or len(data) != memoryview(data).nbytes:
             message = f"{compressor!r} returned {type(data)} instead of bytes; call .tobytes()"
             raise ConfigError(message, code="wrong-type")
+
     size = len(payload.value_bytes) + len(payload.index_bytes)
-    most = compressor.max_bytes(width)
-    if size > most:
-        message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {most}"
+    limit = compressor.max_bytes(width)
+    if size > limit:
+        message = f"{compressor!r} wrote {size} bytes, but its max_bytes returns {limit}"
         raise ConfigError(message, code="mismatch")
+
     try:
         if not matches_its_bytes(payload, compressor, width, key):
             raise MessageError("the decoded values differ from the payload's values")

@@ -44,10 +44,15 @@ class Prepared(Loaded):
 
     @cached_property
     def method(self) -> Method:
-        size = self.experiment.sampling.batch_size
+        """The stages of a round, including the changes of all features."""
+        batch_size = self.experiment.sampling.batch_size
         # Drop a batch size that covers every subset, unless only the devices know their sizes.
-        is_whole = self.data.train and size and size >= max(self.sizes, default=size + 1)
-        method = _build_method(self.experiment, self.objective, None if is_whole else size)
+        if batch_size is not None and self.data.train:
+            sizes = self.sizes
+            if sizes and batch_size >= max(sizes):
+                batch_size = None
+
+        method = _build_method(self.experiment, self.objective, batch_size)
         for feature in self.features:
             method = feature.adapt(method)
         return method
@@ -66,10 +71,15 @@ class Prepared(Loaded):
 
     @property
     def shares_initial_model(self) -> bool:
-        if not isinstance(stage := self.method.local, ScriptUpdate):
+        stage = self.method.local
+        if not isinstance(stage, ScriptUpdate):
             return self.experiment.start_from is None
-        own = [script.initial for script in stage.scripts.values()]  # empty on a real server
-        return bool(own) and all(x is not None and (x == self.initial_model()).all() for x in own)
+        if not stage.scripts:  # as on a real server
+            return False
+        for script in stage.scripts.values():
+            if script.initial is None or (script.initial != self.initial_model()).any():
+                return False
+        return True
 
     @cached_property
     def fleet(self) -> Fleet | None:
@@ -92,8 +102,10 @@ class Prepared(Loaded):
 
     def initial_buffers(self) -> Vector:
         start_from = self.experiment.start_from
-        own = self.method.initial_buffers
-        return own if start_from is None else read_start_buffers(start_from, own)
+        defaults = self.method.initial_buffers
+        if start_from is None:
+            return defaults
+        return read_start_buffers(start_from, like=defaults)
 
     def roster(self) -> Roster:
         roster = Roster(self.experiment.devices, self.experiment.seed, self.method.aggregator)
@@ -102,8 +114,10 @@ class Prepared(Loaded):
         return roster
 
     def hooks(self, roster: Roster, start: ServerState, saved: Saved) -> list[RoundHook]:
-        given = self.method, roster, start, saved
-        return [hook for feature in self.features for hook in feature.hooks(*given)]
+        hooks: list[RoundHook] = []
+        for feature in self.features:
+            hooks.extend(feature.hooks(self.method, roster, start, saved))
+        return hooks
 
     def device_group(self) -> DeviceGroup:
         experiment = self.experiment
@@ -123,7 +137,8 @@ class Prepared(Loaded):
             return {}
         run = self.with_buffers(buffers)
         metrics = dict(run.evaluated.evaluate(model))
-        if (trigger := run.experiment.trigger) is not None:
+        trigger = run.experiment.trigger
+        if trigger is not None:
             metrics["attack_success_rate"] = trigger.success_rate(run.evaluated, model)
         if self.evaluation.gradients:
             metrics.update(_gradient_metrics(run, model, estimates))
@@ -132,7 +147,7 @@ class Prepared(Loaded):
     def summarize(
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
     ) -> dict[str, Any]:
-        summary = summarize(self, self.method, state, initial, totals)
+        summary = summarize(self, method=self.method, state=state, initial=initial, totals=totals)
         for feature in self.features:
             summary |= feature.summary(samples, totals)
         return summary
@@ -162,9 +177,12 @@ class Prepared(Loaded):
             holders = "each honest device keeps one subset, and Byzantine devices get random copies"
         elif tasks == "fixed":
             holders = f"each device keeps {subsets}"
-            holders += ", including the attackers" * bool(self.experiment.devices.byzantine_count)
+            if self.experiment.devices.byzantine_count:
+                holders += ", including the attackers"
         else:
-            holders = f"each device gets {subsets} per round" + ", at random" * (tasks == "redrawn")
+            holders = f"each device gets {subsets} per round"
+            if tasks == "redrawn":
+                holders += ", at random"
         return self.all_data.describe(holders)
 
     def describe(self) -> list[str]:
@@ -173,7 +191,9 @@ class Prepared(Loaded):
         texts = {"data": self.describe_data(), "devices": participants}
         lines = [f"{label}: {text}" for label, text in texts.items() if text]
         lines += describe_filled_in(self.experiment)
-        return lines + [line for feature in self.features for line in feature.describe()]
+        for feature in self.features:
+            lines.extend(feature.describe())
+        return lines
 
     def check_weights(self) -> list[str]:
         """Return warnings about the weights; raises ConfigError if attackers may hold half."""
@@ -183,6 +203,7 @@ class Prepared(Loaded):
         return weighting.warnings(aggregation)
 
     def check_features(self) -> None:
+        """Raise ConfigError if a feature does not work with the data."""
         for feature in self.features:
             feature.check()
 
@@ -206,6 +227,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         batch_size=batch_size,
         compressor=experiment.compressor,
     )
+
     optimizer = ServerOptimizer(experiment.step)
     keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
     dense = RoundAggregator(
@@ -220,6 +242,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     compressors = device.possible_compressors
     aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
     mask = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
+
     is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
     return Method(
         local=device.local,
@@ -239,20 +262,23 @@ def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -
     If each device keeps one subset and the attackers are fixed, only honest devices' data counts.
     """
     experiment = run.experiment
-    objective = run.objective
-    devices = run.experiment.devices
+    devices = experiment.devices
     metrics = {}
+
     subsets = np.arange(devices.count)
     is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
         subsets = np.setdiff1d(subsets, list(experiment.byzantine))
-        states = {} if estimates is None else estimates.states
-        vectors = [states.get(device, {}).get(ESTIMATE) for device in subsets.tolist()]
         # With local training, the estimates are not those of a gradient.
-        if estimates and not experiment.local.trains and all(each is not None for each in vectors):
-            errors = np.array(vectors) - objective.gradients(estimates.model, subsets)
-            metrics["estimate_error"] = float((errors**2).sum(axis=1).mean())
-    gradients = objective.gradients(model, subsets).astype(np.float64, copy=False)
+        if estimates is not None and not experiment.local.trains:
+            states = [estimates.states.get(device, {}) for device in subsets.tolist()]
+            vectors = [state.get(ESTIMATE) for state in states]
+            if all(vector is not None for vector in vectors):
+                errors = np.array(vectors) - run.objective.gradients(estimates.model, subsets)
+                metrics["estimate_error"] = float((errors**2).sum(axis=1).mean())
+
+    gradients = run.objective.gradients(model, subsets).astype(np.float64, copy=False)
     weights = np.array(run.sizes)[subsets] if weights_by_samples(experiment.problem) else None
-    mean = np.average(gradients, 0, weights)
-    return metrics | {"gradient_norm": float(np.sqrt((mean**2).sum()))}
+    mean = np.average(gradients, axis=0, weights=weights)
+    metrics["gradient_norm"] = float(np.sqrt((mean**2).sum()))
+    return metrics

@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
-from comlad.config import Registry, error_context, require
+from comlad.config import Registry, error_context, invalid, require
 from comlad.datasets import SampleData
 from comlad.errors import ConfigError
 from comlad.method import Local
@@ -23,7 +23,7 @@ Bits = Literal[1, 2, 4, 8, 16, 32]
 _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
 
 
-class Given(NamedTuple):
+class UserSettings(NamedTuple):
     """The user's settings: all tables as written, and three of them parsed."""
 
     tables: Table
@@ -42,9 +42,11 @@ class Given(NamedTuple):
 
 
 class Preset(Protocol):
+    """A named bundle of defaults. With `needs_optimizer`, updates must be model differences."""
+
     needs_optimizer: ClassVar[bool]
 
-    def defaults(self, given: Given) -> Table:
+    def defaults(self, settings: UserSettings) -> Table:
         """The default keys, by table."""
 
 
@@ -59,14 +61,15 @@ class FedAvg:
 
     needs_optimizer: ClassVar[bool] = False
 
-    def defaults(self, given: Given) -> Table:
-        rate = 1.0 if given.sends_model_changes else given.local.learning_rate
-        keeps_subsets = given.tables.get("coding", {}).items() <= _FIXED_SUBSETS.items()
-        is_weighted = keeps_subsets and isinstance(given.problem, SampleData | External)
+    def defaults(self, settings: UserSettings) -> Table:
+        rate = 1.0 if settings.sends_model_changes else settings.local.learning_rate
+        coding = settings.tables.get("coding", {})
+        keeps_subsets = coding.items() <= _FIXED_SUBSETS.items()  # no key differs from these
+        is_weighted = keeps_subsets and isinstance(settings.problem, SampleData | External)
         return {
             "problem": {"weights": "samples"} if is_weighted else {},
             "aggregator": {"kind": "mean"},
-            "step": _sgd_step(given, {"learning_rate": rate} if rate else {}),
+            "step": _sgd_step(settings, {"learning_rate": rate} if rate else {}),
         }
 
 
@@ -87,17 +90,22 @@ class DiLoCo:
 
     needs_optimizer: ClassVar[bool] = True
 
-    def defaults(self, given: Given) -> Table:
+    def defaults(self, settings: UserSettings) -> Table:
         step: Table = {"learning_rate": 0.7, "momentum": 0.9}
-        if given.tables.get("step", {}).get("momentum") != 0:
+        if settings.tables.get("step", {}).get("momentum") != 0:
             step["nesterov"] = True
-        estimator: Table = {"kind": "plain"}
-        compressor: Table = {"kind": "identity", "dtype": _dtype(self.bits)}
+
+        estimator: Table
+        compressor: Table
         if self.bits < 16:
             estimator = {"kind": "ef14", "into": "model"}
             compressor = {"kind": "chunk-quantization", "bits": self.bits}
+        else:
+            estimator = {"kind": "plain"}
+            compressor = {"kind": "identity", "dtype": _dtype(self.bits)}
+
         method = {"estimator": estimator, "compressor": compressor, "step": step}
-        return _with_common_defaults(self, given, method)
+        return _with_common_defaults(self, settings, method)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,11 +131,14 @@ class SparseLoCo:
 
     needs_optimizer: ClassVar[bool] = True
 
-    def defaults(self, given: Given) -> Table:
-        stages = _sparse_stages(self, {"kind": "top-k", "chunk": self.chunk}, {"chunk": 64})
-        least = ceil(1 / stages[0]["keep"])
-        hint = f"a smaller chunk keeps no value at {self.bits_per_parameter} bits per parameter"
-        require(self.chunk >= least, "chunk", self.chunk, f"must be at least {least}", hint)
+    def defaults(self, settings: UserSettings) -> Table:
+        top_k = {"kind": "top-k", "chunk": self.chunk}
+        stages = _sparse_stages(self, sparsifier=top_k, quantizer={"chunk": 64})
+        min_chunk = ceil(1 / stages[0]["keep"])
+        if self.chunk < min_chunk:
+            hint = f"a smaller chunk keeps no value at {self.bits_per_parameter} bits per parameter"
+            raise invalid("chunk", self.chunk, f"must be at least {min_chunk}", hint)
+
         clipping = {"kind": "clipping", "limit": "median"}
         method = {
             "estimator": {"kind": "ef14", "decay": self.decay},
@@ -135,7 +146,7 @@ class SparseLoCo:
             "aggregator": {"kind": "mean-of-senders", "before": [clipping]},
             "step": {"learning_rate": 0.3},
         }
-        return _with_common_defaults(self, given, method)
+        return _with_common_defaults(self, settings, method)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,8 +172,8 @@ class RobustLowBandwidth:
 
     needs_optimizer: ClassVar[bool] = True
 
-    def defaults(self, given: Given) -> Table:
-        stages = _sparse_stages(self, {"kind": "round-robin"}, {})
+    def defaults(self, settings: UserSettings) -> Table:
+        stages = _sparse_stages(self, sparsifier={"kind": "round-robin"}, quantizer={})
         keep = stages[0]["keep"]
         decay = (1 - keep) ** 3 if self.decay is None else self.decay
         method = {
@@ -171,7 +182,7 @@ class RobustLowBandwidth:
             # Only about keep / (1 − decay) of a steady change is sent; the rate compensates.
             "step": {"learning_rate": max(1.0, round((1 - decay) / keep, 1))},
         }
-        return _with_common_defaults(self, given, method)
+        return _with_common_defaults(self, settings, method)
 
 
 PRESETS: Registry[Preset] = Registry(
@@ -186,63 +197,85 @@ PRESETS: Registry[Preset] = Registry(
 )
 
 
-def with_preset(preset: Preset, name: str, given: Given) -> tuple[Table, list[str]]:
+def with_preset(preset: Preset, name: str, settings: UserSettings) -> tuple[Table, list[str]]:
     """The tables with the preset's defaults, and the dotted keys that were added."""
-    if preset.needs_optimizer and not given.sends_model_changes:
+    if preset.needs_optimizer and not settings.sends_model_changes:
         example = '{ kind = "adamw", learning_rate = 2e-4 }'
         message = f"{name} requires a local optimizer; set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
     with error_context("[preset]"):
-        return _fill_in(given.tables, preset.defaults(given))
+        return _fill_in(settings.tables, preset.defaults(settings))
 
 
-def _fill_in(given: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
-    """Add defaults to nested tables, but no default kind or its parameters if `kind` is set."""
-    tables = dict(given)
-    added = list[str]()
+def _fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
+    """Add defaults to nested tables; also return the dotted keys that were added.
+
+    A table in which the user has set `kind` gets neither the default kind nor its parameters.
+    """
+    result = dict(tables)
+    added: list[str] = []
     for key, default in defaults.items():
-        own = given.get(key, {})
-        if isinstance(default, dict) and isinstance(own, Mapping):
-            if default and not ("kind" in own and "kind" in default):
-                tables[key], inner = _fill_in(own, default)
-                added += [f"{key}.{each}" for each in inner]
-        elif key == "compressor" and isinstance(own, Mapping) and "kind" not in own:
-            tables[key] = [{**default[0], **own}, *default[1:]]  # own keys go to the sparsifier
+        value = tables.get(key, {})
+        if isinstance(default, dict) and isinstance(value, Mapping):
+            overrides_kind = "kind" in value and "kind" in default
+            if default and not overrides_kind:
+                result[key], inner_keys = _fill_in(value, default)
+                added += [f"{key}.{inner_key}" for inner_key in inner_keys]
+        elif key == "compressor" and isinstance(value, Mapping) and "kind" not in value:
+            # The default is a list of stages. The user's keys go to the sparsifier.
+            sparsifier, *other_stages = default
+            result[key] = [{**sparsifier, **value}, *other_stages]
             added.append(key)
-        elif key not in given:
-            tables[key] = default
+        elif key not in tables:
+            result[key] = default
             added.append(key)
-    return tables, added
+    return result, added
 
 
 def _with_common_defaults(
-    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, given: Given, method: Table
+    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, settings: UserSettings, method: Table
 ) -> Table:
+    """Combine the tables of a preset's `method` with the defaults that these presets share."""
     aggregator: Table = {"kind": "mean"}
-    if given.devices.tolerate or given.devices.tolerated:
+    if settings.devices.tolerate or settings.devices.tolerated:
         aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
-    step = _sgd_step(given, method["step"])
-    has_momentum = not step or (step | given.tables.get("step", {})).get("momentum")
-    bits = preset.downlink_bits or max(preset.bits, 8 if has_momentum else 1)
-    own = given.tables.get("downlink", {})
-    downlink: Table = {"delta": True} if bits == 32 and "keep" not in own else {"bits": bits}
-    has_attack = "kind" in given.tables.get("attack", {})
-    own_estimator = "kind" in given.tables.get("estimator", {})
+
+    step = _sgd_step(settings, method["step"])
+    has_attack = "kind" in settings.tables.get("attack", {})
+    chose_estimator = "kind" in settings.tables.get("estimator", {})
     return {
-        "attack": {"replaces": "message"} if has_attack and not own_estimator else {},
-        "sampling": {} if given.uses_scripts else {"batch_size": 8},
-        "local": {} if given.uses_scripts else {"optimizer": {"clip": 1.0}},
+        "attack": {"replaces": "message"} if has_attack and not chose_estimator else {},
+        "sampling": {} if settings.uses_scripts else {"batch_size": 8},
+        "local": {} if settings.uses_scripts else {"optimizer": {"clip": 1.0}},
         "estimator": method["estimator"],
         "compressor": method["compressor"],
         "aggregator": method.get("aggregator", aggregator),
         "step": step,
-        "downlink": {} if own.keys() & {"bits", "dtype", "delta"} else downlink,
+        "downlink": _downlink_defaults(preset, settings, step),
     }
 
 
-def _sgd_step(given: Given, step: Table) -> Table:
+def _downlink_defaults(
+    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, settings: UserSettings, step: Table
+) -> Table:
+    """The defaults of [downlink]; `step` has those of [step], and is empty unless it is SGD."""
+    downlink = settings.tables.get("downlink", {})
+    if any(key in downlink for key in ("bits", "dtype", "delta")):
+        return {}
+
+    final_step = step | settings.tables.get("step", {})
+    has_momentum = not step or final_step.get("momentum")
+    min_bits = 8 if has_momentum else 1
+    bits = preset.downlink_bits or max(preset.bits, min_bits)
+    if bits == 32 and "keep" not in downlink:
+        return {"delta": True}
+    return {"bits": bits}
+
+
+def _sgd_step(settings: UserSettings, step: Table) -> Table:
     """The defaults of [step], unless the user has chosen a different server optimizer."""
-    return step if given.tables.get("step", {}).get("kind", "sgd") == "sgd" else {}
+    kind = settings.tables.get("step", {}).get("kind", "sgd")
+    return step if kind == "sgd" else {}
 
 
 def _sparse_stages(
@@ -257,10 +290,12 @@ def _sparse_stages(
     requirement = f"must be positive and at most bits ({bits})"
     require(0 < size <= bits, "bits_per_parameter", size, requirement)
     require(0 <= decay <= 1, "decay", decay, "must be between 0 and 1")
+
     stages = [sparsifier | {"keep": 1.0, "dtype": _dtype(bits)}]
     if bits < 16:
         stages.append({"kind": "chunk-quantization", "bits": bits, **quantizer})
-    stages[0]["keep"] = keep_for_bits(size, chain_compressors([*map(COMPRESSORS.read, stages)]))
+    keeping_all = chain_compressors([COMPRESSORS.read(stage) for stage in stages])
+    stages[0]["keep"] = keep_for_bits(size, keeping_all)
     return stages
 
 

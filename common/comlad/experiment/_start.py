@@ -30,7 +30,8 @@ def read_start(
     """Read the model, shape (Q,); raises ConfigError unless it has `dimension` finite values."""
     try:
         with model_file(start_from).open("rb") as file, np.errstate(over="ignore"):
-            model = np.lib.format.read_array(file).astype(dtype, casting="same_kind", copy=False)
+            model = np.lib.format.read_array(file)
+            model = model.astype(dtype, casting="same_kind", copy=False)
     except (OSError, TypeError, ValueError) as error:
         message = f"start_from = {start_from!r} is not a finished run or a .npy file ({error})"
         raise ConfigError(message, key="start_from", code="unreadable") from error
@@ -72,19 +73,23 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
     """Warn if the saved model may have been trained on samples that are now held out."""
     if start_from is None or is_on_devices(problem):
         return
-    own = getattr(problem, "data_seed", None)
+    data_seed = getattr(problem, "data_seed", None)
+    if data_seed is None:
+        data_seed = seed
+
     run = f"start_from = {start_from!r}: that run"
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
         earlier = tables["problem"].get("data_seed", tables["seed"])
-        if earlier != (seed if own is None else own):
+        if earlier != data_seed:
             yield (
                 f"{run} split its data with seed {earlier}, so it may have trained on samples that "
                 "are now held out; unless the data has a separate test set, "
                 f"set problem.data_seed = {earlier}"
             )
         elif isinstance(problem, SampleData):
-            held_out = SampleData(held_out=tables["problem"].get("held_out")).held_out_fraction
+            earlier_split = SampleData(held_out=tables["problem"].get("held_out"))
+            held_out = earlier_split.held_out_fraction
             if held_out < problem.held_out_fraction:
                 fix = f"set problem.held_out = {held_out}"
                 yield f"{run} trained on samples that are now held out; {fix}"
@@ -99,21 +104,26 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         saved = Encoding.from_json(json.loads(text))
     except (OSError, KeyError, TypeError, ValueError):  # the model is a standalone file
         return []
+
     if saved.columns and encoding.columns and saved.columns != encoding.columns:
-        found = f"the columns {listed(saved.columns)}, in this order"
+        difference = f"the columns {listed(saved.columns)}, in this order"
     elif saved.class_values.tolist() != encoding.class_values.tolist():
-        found = f"the classes {listed(saved.classes or ['none'])}, in this order"
+        difference = f"the classes {listed(saved.classes or ['none'])}, in this order"
     elif _differ(saved.scales, encoding.scales) or _differ(saved.label_scale, encoding.label_scale):
-        found = "different means and standard deviations"
+        difference = "different means and standard deviations"
     else:
         return []
     return [
-        f"start_from = {start_from!r}: that run used {found}, so its model does not match this "
-        "data; use the same settings, or expect to train as long as from scratch"
+        f"start_from = {start_from!r}: that run used {difference}, so its model does not match "
+        "this data; use the same settings, or expect to train as long as from scratch"
     ]
 
 
-def _differ(saved: Scales | None, own: Scales | None) -> bool:
-    if saved is None or own is None or len(saved.means) != len(own.means):
-        return saved is not own
-    return bool((np.abs(np.subtract(saved, own)) > _MAX_SHIFT * saved.deviations).any())
+def _differ(saved: Scales | None, current: Scales | None) -> bool:
+    """Return True if a mean or a standard deviation has shifted by more than `_MAX_SHIFT`."""
+    if saved is None and current is None:
+        return False
+    if saved is None or current is None or len(saved.means) != len(current.means):
+        return True
+    shifts = np.abs(np.subtract(saved, current))
+    return bool((shifts > _MAX_SHIFT * saved.deviations).any())

@@ -33,15 +33,7 @@ def summarize(
     """
     experiment = run.experiment
     result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
-    result |= metrics_to_json(totals.metrics) | {"initial": metrics_to_json(initial)}
-    if "loss" in initial:  # a user's evaluation function need not return one
-        final = (totals.metrics or initial).get("loss")
-        result["loss"] = {"initial": initial["loss"], "final": final}
-    if initial:
-        if totals.evaluated < state.round:  # the run ended between two evaluations
-            result["evaluated"] = totals.evaluated
-        elif state.round >= experiment.rounds or totals.stopped_early:
-            result |= _diagnose(run.with_buffers(state.buffers), state.model, initial, totals)
+    result.update(_model_summary(run, state, initial, totals))
     if totals.simulated_seconds is not None:
         result["simulated_seconds"] = totals.simulated_seconds
     if method.state.is_stateful:
@@ -51,34 +43,63 @@ def summarize(
         result["configured_byzantine"] = sorted(experiment.byzantine)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
-    lost = [] if method.state.is_recoverable else totals.recovered
-    optional = {
-        "lost_states": {str(i): times for i, times in enumerate(lost) if times},
-        "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
-        "sites": totals.sites,
-        "mismatched_builds": dict(totals.mismatched_builds),
-    }
-    result |= {key: value for key, value in optional.items() if value}
-    if totals.is_asynchronous:
-        result["staleness"] = {str(i): totals.usage(i) for i in range(totals.devices)}
+    result.update(_device_summary(method, totals))
+
     # With redrawn tasks, the other devices compute on a straggler's data.
-    is_redrawn = getattr(experiment.coding, "tasks", None) == "redrawn"
-    if not is_redrawn and (found := _staleness_warnings(totals, experiment.devices)):
-        result["warnings"] = [*found, *result.get("warnings", ())]
+    if getattr(experiment.coding, "tasks", None) != "redrawn":
+        warnings = _staleness_warnings(totals, experiment.devices)
+        if warnings:
+            result["warnings"] = warnings + result.get("warnings", [])
+
     if isinstance(experiment.coding, DecodableCoding):
         result["decode_failed"] = totals.decode_failed
     result["model_sha256"] = model_sha256(state.model, state.buffers)
     return result | totals.summary()
 
 
+def _model_summary(
+    run: Loaded, state: ServerState, initial: Metrics, totals: Totals
+) -> dict[str, Any]:
+    """The keys about the metrics of the first and the last model."""
+    result = metrics_to_json(totals.metrics)
+    result["initial"] = metrics_to_json(initial)
+    if not initial:
+        return result
+
+    if "loss" in initial:  # a user's evaluation function need not return one
+        final = totals.metrics or initial
+        result["loss"] = {"initial": initial["loss"], "final": final.get("loss")}
+    if totals.evaluated < state.round:  # the run ended between two evaluations
+        result["evaluated"] = totals.evaluated
+    elif state.round >= run.experiment.rounds or totals.stopped_early:
+        result.update(_diagnose(run.with_buffers(state.buffers), state.model, initial, totals))
+    return result
+
+
+def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
+    """The keys about individual devices, unless they are empty."""
+    lost = [] if method.state.is_recoverable else totals.recovered
+    optional = {
+        "lost_states": {str(device): times for device, times in enumerate(lost) if times},
+        "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
+        "sites": totals.sites,
+        "mismatched_builds": dict(totals.mismatched_builds),
+    }
+    result: dict[str, Any] = {key: value for key, value in optional.items() if value}
+    if totals.is_asynchronous:
+        result["staleness"] = {str(i): totals.usage(i) for i in range(totals.devices)}
+    return result
+
+
 def _state_size(method: Method) -> dict[str, Any]:
     """The memory of the per-device states: on the server for all devices, and on one device."""
-    server = method.estimator.state_size.server
-    device = method.state.vectors
-    vector = method.dtype.itemsize * method.width
+    server_vectors = method.estimator.state_size.server
+    device_vectors = method.state.vectors
+    vector_bytes = method.dtype.itemsize * method.width
+    server_bytes = method.device_count * server_vectors * vector_bytes
     return {
-        "server": {"vectors": server, "bytes": method.device_count * server * vector},
-        "device": {"vectors": device, "bytes": device * vector},
+        "server": {"vectors": server_vectors, "bytes": server_bytes},
+        "device": {"vectors": device_vectors, "bytes": device_vectors * vector_bytes},
     }
 
 
@@ -89,6 +110,7 @@ def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> d
     end = final.get("loss")
     if start is None or end is None:
         return {}
+
     recall = _recall(run, model)
     warnings = []
     if end > start:
@@ -96,15 +118,25 @@ def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> d
     elif end == start:
         warnings.append("the loss has not changed: the model has learned nothing")
     else:
-        if course := _unsteady_loss(start, end, totals):
-            warnings.append(f"{course}: {_remedies(run)}")
-        if (r2 := final.get("r2")) is not None and r2 <= 0:
+        instability = _unsteady_loss(start, end, totals)
+        if instability:
+            warnings.append(f"{instability}: {_remedies(run)}")
+        r2 = final.get("r2")
+        if r2 is not None and r2 <= 0:
             warnings.append("R² is not above 0: the model is no better than predicting the mean")
         if recall:
             warnings += _recall_warnings(run, recall, final)
-    if (rate := final.get("attack_success_rate") or 0) > _MAX_SUCCESS:
+
+    rate = final.get("attack_success_rate")
+    if rate is not None and rate > _MAX_SUCCESS:
         warnings.append(f"the backdoor's target is predicted for {rate:.0%} of triggered samples")
-    return {key: value for key, value in (("recall", recall), ("warnings", warnings)) if value}
+
+    result: dict[str, Any] = {}
+    if recall:
+        result["recall"] = recall
+    if warnings:
+        result["warnings"] = warnings
+    return result
 
 
 def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
@@ -123,7 +155,7 @@ def _recall(run: Loaded, model: Vector) -> dict[str, float]:
     """The recall of each class on the held-out samples."""
     encoding = run.data.encoding
     objective = run.evaluated
-    if not (encoding and encoding.classes and isinstance(objective, PredictingObjective)):
+    if encoding is None or not encoding.classes or not isinstance(objective, PredictingObjective):
         return {}
     with np.errstate(over="ignore", invalid="ignore"):
         outputs = objective.outputs(model, objective.held_out["features"])
@@ -132,11 +164,16 @@ def _recall(run: Loaded, model: Vector) -> dict[str, float]:
 
 
 def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
+    """Warn about classes that the model misses, or that the held-out samples do not cover."""
     encoding = run.data.encoding
+    assert encoding is not None  # otherwise there is no recall
+    classes = encoding.classes or ()
+    accuracy = final.get("accuracy") or 0
     balanced = sum(recall.values()) / len(recall)
-    classes = (encoding and encoding.classes) or ()
-    if (final.get("accuracy") or 0) - balanced > _MAX_GAP:
-        worst = min(recall, key=recall.__getitem__)
+    missed = listed([name for name, share in recall.items() if share == 0])
+
+    if accuracy - balanced > _MAX_GAP:
+        worst = min(recall, key=lambda name: recall[name])
         remedy = 'set [problem] class_weights = "balanced"'
         if getattr(run.experiment.problem, "class_weights", None):
             remedy = "add samples, or raise its weight in [problem] class_weights"
@@ -144,21 +181,25 @@ def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -
             f"the accuracy mostly reflects the frequent classes; recall is {recall[worst]:.0%} "
             f"for class {worst}: {remedy}"
         )
-    elif missed := listed([name for name, share in recall.items() if share == 0]):
+    elif missed:
         yield f"recall is 0 for class {missed}"
     elif balanced < _ABOVE_CHANCE / len(classes):
         yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
-    if untested := listed([name for name in classes if name not in recall]):
+
+    untested = listed([name for name in classes if name not in recall])
+    if untested:
         yield f"class {untested} has no held-out samples, so the metrics do not cover it"
 
 
 def _remedies(run: Loaded) -> str:
+    """Suggest changes for a run whose loss has risen."""
     experiment = run.experiment
     data = run.data
     remedies = ["try a smaller learning rate"]
     encoding = data.encoding
     can_scale = not isinstance(experiment.problem, Pretrained)
-    if can_scale and encoding and encoding.scales is None and data.held_out:
+    is_unscaled = encoding is not None and encoding.scales is None
+    if can_scale and is_unscaled and data.held_out:
         features = data.held_out["features"]
         if features.dtype != np.uint8 and np.abs(features).max() > 1:
             remedies.append("[problem] standardize = true")
@@ -172,13 +213,18 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
     rare = totals.rarely_counted()
     needed = totals.needed_staleness
     warnings = []
-    if stale := [i for i in rare if needed[i] > devices.max_staleness]:
+
+    stale = [device for device in rare if needed[device] > devices.max_staleness]
+    if stale:
         advice = staleness_advice(max(needed[i] for i in stale), devices.max_staleness)
         warnings.append(f"{_share(stale, totals)}: {advice}")
-    # Over a network, the server explains the replies that it has not received.
-    pending = {*totals.pending}
-    missing = totals.replies["missing"]
-    unheard = [i for i in rare if not needed[i] and (missing[i] or i in pending)]
+
+    unheard = []
+    for device in rare:
+        has_not_replied = totals.replies["missing"][device] > 0 or device in totals.pending
+        if has_not_replied and needed[device] == 0:
+            unheard.append(device)
+    # Over a real network, the server explains the replies that it has not received.
     if unheard and totals.simulated_seconds is not None:
         key = "deadline_s" if devices.grace_factor is None else "grace"
         warnings.append(
@@ -190,6 +236,7 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
 
 
 def _share(devices: list[int], totals: Totals) -> str:
+    """Describe in how many rounds the updates of these devices were used."""
     most = max(totals.counted[i] for i in devices)
     steps = totals.rounds - totals.skipped
     if len(devices) == 1:

@@ -29,10 +29,10 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, ErrorCode
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._presets import PRESETS, Given, Table, with_preset
+from comlad.experiment._presets import PRESETS, Table, UserSettings, with_preset
 from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -62,6 +62,24 @@ _SETTINGS: dict[str, Any] = {
     "privacy": Privacy,
 }
 _TABLES = (*_SETTINGS, *_COMPONENTS, "network")
+
+# The keys of [devices] that may always change when a run is resumed.
+_CHANGEABLE_DEVICE_KEYS = (
+    # When a round closes.
+    "deadline_s",
+    "min_bytes_per_s",
+    "too_few",
+    "repeats",
+    "max_staleness",
+    "grace",
+    # Limits on weights.
+    "samples",
+    "cap",
+    # How devices start and end.
+    "final_wait_s",
+    "command",
+    "directory",
+)
 
 
 @dataclass(frozen=True)
@@ -99,18 +117,22 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
     """Apply `table.key=value` assignments. A new `kind` drops the parameters that it lacks."""
     tables = deepcopy(tables)
     assignments = list(assignments)
-    for keys, value in dict(map(parse_assignment, assignments)).items():
+    final_values = dict(parse_assignment(assignment) for assignment in assignments)
+    for keys, value in final_values.items():
         table: Any = tables
         for key in keys[:-1]:
             table = table.get(key) if isinstance(table, dict) else None
-        is_kind = len(keys) > 1 and keys[-1] == "kind" and keys[-2] in _COMPONENTS
-        if is_kind and isinstance(table, dict):
-            old = _parameters(keys[-2], table, directory)
-            for name in old - _parameters(keys[-2], {"kind": value}, directory):
+
+        changes_kind = len(keys) > 1 and keys[-1] == "kind" and keys[-2] in _COMPONENTS
+        if changes_kind and isinstance(table, dict):
+            table_name = keys[-2]
+            old_parameters = _parameters(table_name, table, directory)
+            new_parameters = _parameters(table_name, {"kind": value}, directory)
+            for name in old_parameters - new_parameters:
                 table.pop(name, None)
-        elif [*keys] == ["attack", "command"]:  # a program replaces the built-in attack
+        elif keys == ("attack", "command"):  # a program replaces the built-in attack
             tables.pop("attack", None)
-    return with_kept_tolerance(tables, with_assignments(tables, assignments))
+    return with_kept_tolerance(before=tables, after=with_assignments(tables, assignments))
 
 
 def replaces_table(name: str, keys: Collection[str]) -> bool:
@@ -126,18 +148,11 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
     try:
         return _read_experiment(tables, directory)
     except ConfigError as error:
-        table, _, key = error.key.rpartition(".")
-        homes = _tables_with(error.key, tables, directory) if error.code == "unknown-name" else {}
-        if not homes or f"[{table}]" in homes.values():
-            raise
-        problem = f"unknown key {error.key!r}"
-        given = tables.get(table)
-        if table in homes and isinstance(given, Mapping) and "kind" in given:
-            keys = ", ".join(sorted(_parameters(table, given, directory)))
-            problem = f"{given['kind']} has no key {key!r}" + (keys and f"; its keys are {keys}")
-        message = f"{problem}; {key} belongs in {', or in '.join(homes.values())}"
-        code = error.code if table in homes else "renamed"
-        raise ConfigError(message, key=error.key, code=code) from error
+        if error.code == "unknown-name":
+            misplaced = _misplaced_key_error(error.key, tables, directory)
+            if misplaced is not None:
+                raise misplaced from error
+        raise
 
 
 def describe_filled_in(experiment: Experiment) -> list[str]:
@@ -150,7 +165,8 @@ def describe_filled_in(experiment: Experiment) -> list[str]:
             for name in key.split("."):
                 value = value.get(name)
             if value is not None:
-                settings.append(f"{key} = " + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(value)))
+                as_toml = re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(value))  # "a": 1 → a = 1
+                settings.append(f"{key} = {as_toml}")
         for _, group in groupby(settings, lambda setting: setting.partition(".")[0]):
             lines.append(f"{source} sets {', '.join(group)}")
     return lines
@@ -174,24 +190,30 @@ def write_experiment(experiment: Experiment) -> Table:
         "step": STEPS.write(experiment.step),
         "downlink": write_fields(experiment.downlink),
         "evaluation": write_fields(experiment.evaluation),
-        "audit": experiment.audit and write_fields(experiment.audit),
-        "privacy": experiment.privacy and write_fields(experiment.privacy),
-        "network": experiment.network and experiment.network.to_table(),
-        "start_from": experiment.start_from,
     }
+
+    if experiment.audit is not None:
+        tables["audit"] = write_fields(experiment.audit)
+    if experiment.privacy is not None:
+        tables["privacy"] = write_fields(experiment.privacy)
+    if experiment.network is not None:
+        tables["network"] = experiment.network.to_table()
+    if experiment.start_from is not None:
+        tables["start_from"] = experiment.start_from
     if isinstance(experiment.attack, ExternalAttack):
         tables["attack"] = write_fields(experiment.attack)
     elif experiment.attack is not None:
         tables["attack"] = ATTACKS.write(experiment.attack)
         tables["attack"] |= write_fields(experiment.attack_options)
-    return {name: value for name, value in tables.items() if value is not None}
+    return tables
 
 
 def read_attack_options(table: Mapping[str, Any]) -> tuple[Table, AttackOptions]:
     """Split an [attack] table into the keys of its kind and the keys that every kind has."""
-    own = dict(table)
-    shared = {key: own.pop(key) for key in _field_names(AttackOptions) & own.keys()}
-    return own, read_fields(AttackOptions, shared)
+    kind_keys = dict(table)
+    shared_names = _field_names(AttackOptions) & table.keys()
+    shared_keys = {name: kind_keys.pop(name) for name in shared_names}
+    return kind_keys, read_fields(AttackOptions, shared_keys)
 
 
 def fixed_settings(experiment: Experiment) -> Table:
@@ -201,14 +223,16 @@ def fixed_settings(experiment: Experiment) -> Table:
     weights may change. So may the number of rounds, unless it determines the noise of [privacy].
     """
     tables = write_experiment(replace(experiment, network=None))
-    for key in ("name", "evaluation", *(() if experiment.privacy else ("rounds",))):
-        del tables[key]
-    # If rounds are skipped, the quorum affects the model.
-    skips = experiment.devices.quorum is not None and experiment.devices.skips_rounds
-    closing = "deadline_s", "min_bytes_per_s", "too_few", "repeats", "max_staleness", "grace"
-    others = "samples", "cap", "final_wait_s", "command", "directory"
-    for key in (*closing, *(() if skips else ["quorum"]), *others):
+    del tables["name"]
+    del tables["evaluation"]
+    if experiment.privacy is None:
+        del tables["rounds"]
+
+    for key in _CHANGEABLE_DEVICE_KEYS:
         tables["devices"].pop(key, None)
+    # If rounds are skipped, the quorum affects the model.
+    if not experiment.devices.skips_rounds:
+        tables["devices"].pop("quorum", None)
     return tables
 
 
@@ -220,12 +244,16 @@ def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
     """
     old = before.get("devices")
     new = after.get("devices")
-    if isinstance(old, Mapping) and isinstance(new, Mapping) and not new.get("byzantine"):
-        with suppress(ConfigError):  # `read_experiment` reports invalid tables
-            ids = old.get("byzantine", 0)  # they need not exist among the new devices
-            count = len(ids) if isinstance(ids, list) else ids
-            if f := read_fields(Devices, {**new, "byzantine": count}).tolerated:
-                return {**after, "devices": {"tolerate": f, **new}}
+    if not isinstance(old, Mapping) or not isinstance(new, Mapping) or new.get("byzantine"):
+        return dict(after)
+
+    # Use a count, because listed IDs need not exist among the new devices.
+    byzantine = old.get("byzantine", 0)
+    count = len(byzantine) if isinstance(byzantine, list) else byzantine
+    with suppress(ConfigError):  # `read_experiment` reports invalid tables
+        f = read_fields(Devices, {**new, "byzantine": count}).tolerated
+        if f:
+            return {**after, "devices": {"tolerate": f, **new}}
     return dict(after)
 
 
@@ -238,39 +266,58 @@ def python_files(experiment: Experiment) -> dict[Path, bytes]:
 
 def code_directories(experiment: Experiment) -> list[Path]:
     """The --code directories for local devices, which contain the Python files and models."""
-    models = experiment.problem.directories if isinstance(experiment.problem, Pretrained) else []
-    return sorted({*map(import_root, python_files(experiment)), *(path.parent for path in models)})
+    directories = {import_root(file) for file in python_files(experiment)}
+    if isinstance(experiment.problem, Pretrained):
+        directories.update(model.parent for model in experiment.problem.directories)
+    return sorted(directories)
 
 
-def _read_experiment(given: Mapping[str, Any], directory: PurePath | None) -> Experiment:
-    top_level = {key: value for key, value in given.items() if key not in _TABLES}
-    values: Table = asdict(keys := read_fields(_TopLevelKeys, top_level, _TABLES))
+def _read_experiment(document: Mapping[str, Any], directory: PurePath | None) -> Experiment:
+    top_level = {key: value for key, value in document.items() if key not in _TABLES}
+    keys = read_fields(_TopLevelKeys, top_level, also=_TABLES)
+    values: Table = asdict(keys)
     if keys.start_from:
         path = Path(directory or "", keys.start_from.replace("{seed}", str(keys.seed)))
         values["start_from"] = str(path.absolute())
-    tables = {name: _load_table(name, given[name], directory) for name in _TABLES if name in given}
+
+    tables = {}
+    for name in _TABLES:
+        if name in document:
+            tables[name] = _load_table(name, document[name], directory)
     tables, filled_in = _with_defaults(tables)
+    values.update(_read_tables(tables, directory))
+
+    devices = values["devices"]
+    if devices.command is not None:
+        path = Path(directory or "", devices.directory or "")
+        values["devices"] = replace(devices, directory=str(path.absolute()))
+    problem = values["problem"]
+    if directory is not None and hasattr(problem, "resolve_paths"):
+        values["problem"] = problem.resolve_paths(directory)
+
+    coding = values["coding"]
+    if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
+        filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
+    return Experiment(**values, filled_in=filled_in)
+
+
+def _read_tables(tables: Table, directory: PurePath | None) -> dict[str, Any]:
+    """The fields of `Experiment` that come from tables. The order decides which error is raised."""
+    values = {}
     for name in ("devices", "aggregator", "problem", "coding", "estimator", "compressor"):
         values[name] = _read_table(tables, name)
     with error_context("[attack]"):
         values["attack"], values["attack_options"] = _read_attack(tables, values, directory)
     for name in ("downlink", "sampling", "evaluation", "local", "step"):
         values[name] = _read_table(tables, name)
+
     if "network" in tables:
         with error_context("[network]"):
             values["network"] = Network.from_table(tables["network"], directory)
-    values |= {name: _read_table(tables, name) for name in ("audit", "privacy") if name in tables}
-    devices = values["devices"]
-    problem = values["problem"]
-    coding = values["coding"]
-    if devices.command is not None:
-        path = Path(directory or "", devices.directory or "")
-        values["devices"] = replace(devices, directory=str(path.absolute()))
-    if directory is not None and hasattr(problem, "resolve_paths"):
-        values["problem"] = problem.resolve_paths(directory)
-    if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
-        filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
-    return Experiment(**values, filled_in=filled_in)
+    for name in ("audit", "privacy"):
+        if name in tables:
+            values[name] = _read_table(tables, name)
+    return values
 
 
 def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
@@ -279,26 +326,62 @@ def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
     if "preset" in tables:
         preset = _read_table(tables, "preset")
         source = f'preset "{tables["preset"]["kind"]}"'
-        given = Given(tables, *(_read_table(tables, x) for x in ("devices", "local", "problem")))
-        tables, filled_in[source] = with_preset(preset, source, given)
+        settings = UserSettings(
+            tables=tables,
+            devices=_read_table(tables, "devices"),
+            local=_read_table(tables, "local"),
+            problem=_read_table(tables, "problem"),
+        )
+        tables, filled_in[source] = with_preset(preset, source, settings)
     if "audit" in tables:
         tables, filled_in["[audit]"] = with_audit_defaults(tables, _read_table(tables, "problem"))
     return tables, filled_in
 
 
-def _tables_with(key: str, tables: Mapping[str, Any], directory: PurePath | None) -> dict[str, str]:
-    """Describe the tables that accept a misplaced key, given as "table.key"."""
-    table, _, key = key.rpartition(".")
-    homes = {}
-    for name, cls in ({"": _TopLevelKeys} | _SETTINGS).items():
+def _misplaced_key_error(
+    dotted_key: str, tables: Mapping[str, Any], directory: PurePath | None
+) -> ConfigError | None:
+    """The error that says where an unknown key belongs; None if no other table or kind has it."""
+    table_name, _, key = dotted_key.rpartition(".")
+    places = _tables_with(dotted_key, tables, directory)
+    if not places or f"[{table_name}]" in places.values():
+        return None
+
+    needs_other_kind = table_name in places
+    table = tables.get(table_name)
+    problem = f"unknown key {dotted_key!r}"
+    if needs_other_kind and isinstance(table, Mapping) and "kind" in table:
+        problem = f"{table['kind']} has no key {key!r}"
+        parameters = sorted(_parameters(table_name, table, directory))
+        if parameters:
+            problem += f"; its keys are {', '.join(parameters)}"
+
+    message = f"{problem}; {key} belongs in {', or in '.join(places.values())}"
+    code: ErrorCode = "unknown-name" if needs_other_kind else "renamed"
+    return ConfigError(message, key=dotted_key, code=code)
+
+
+def _tables_with(
+    dotted_key: str, tables: Mapping[str, Any], directory: PurePath | None
+) -> dict[str, str]:
+    """Describe the tables that accept a misplaced key, by name; only its own table if that does."""
+    table_name, _, key = dotted_key.rpartition(".")
+    places = {}
+    if key in _field_names(_TopLevelKeys):
+        places[""] = "the top level of the file"
+    for name, cls in _SETTINGS.items():
         if key in _field_names(cls):
-            homes[name] = f"[{name}]" if name else "the top level of the file"
+            places[name] = f"[{name}]"
     for name, (registry, _) in _COMPONENTS.items():
+        kinds = [repr(kind) for kind, cls in registry.builtin.items() if key in _field_names(cls)]
         if key in _parameters(name, tables.get(name, {}), directory):
-            homes[name] = f"[{name}]"
-        elif kinds := [kind for kind, cls in registry.builtin.items() if key in _field_names(cls)]:
-            homes[name] = f"[{name}] with kind {' or '.join(map(repr, kinds))}"
-    return {table: homes[table]} if table in homes else homes
+            places[name] = f"[{name}]"
+        elif kinds:
+            places[name] = f"[{name}] with kind {' or '.join(kinds)}"
+
+    if table_name in places:
+        return {table_name: places[table_name]}
+    return places
 
 
 def _field_names(cls: Any) -> set[str]:
@@ -319,29 +402,42 @@ def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
 
 
 def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
+    """Check that a value is a table, and load the Python files that it references."""
     if name == "preset" and isinstance(table, str):
         table = {"kind": table}
-    if not isinstance(table, Mapping | list if name == "compressor" else Mapping):
-        key = "profile" if name == "network" else "kind"
-        key = fields(_SETTINGS[name])[0].name if name in _SETTINGS else key
-        hint = f"set {name}.{key} instead"
+
+    is_chain = name == "compressor" and isinstance(table, list)
+    if not isinstance(table, Mapping) and not is_chain:
+        if name in _SETTINGS:
+            main_key = fields(_SETTINGS[name])[0].name
+        elif name == "network":
+            main_key = "profile"
+        else:
+            main_key = "kind"
+        hint = f"set {name}.{main_key} instead"
         raise invalid(name, table, "must be a table", hint, code="wrong-type")
+
     with error_context(f"[{name}]"):
         return load_references(table, directory)
 
 
 def _read_table(tables: Mapping[str, Any], name: str) -> Any:
     """The settings or the component that a table describes; an absent table counts as empty."""
-    if isinstance(table := tables.get(name, {}), list):
-        return chain_compressors([_read_stage(*each) for each in enumerate(table, 1)])
+    table = tables.get(name, {})
+    if isinstance(table, list):
+        stages = [_read_stage(number, stage) for number, stage in enumerate(table, start=1)]
+        return chain_compressors(stages)
+
     with error_context(f"[{name}]"):
         if name in _SETTINGS:
             return read_fields(_SETTINGS[name], table, name=name)
         if name == "aggregator":
             return Aggregation.from_table(table)
         without_directories(table)  # raises if two plug-in files have the same name
-        registry, default = _COMPONENTS[name]
-        return registry.read(({"kind": default} if default else {}) | table)
+        registry, default_kind = _COMPONENTS[name]
+        if default_kind is not None:
+            table = {"kind": default_kind} | table
+        return registry.read(table)
 
 
 def _read_stage(number: int, table: object) -> Compressor:
@@ -362,11 +458,14 @@ def _read_attack(
         if directory is not None and "/" in program:  # otherwise it is looked up on the PATH
             program = str(directory / program)
         return ExternalAttack((program, *arguments)), AttackOptions()
+
     table, options = read_attack_options(tables["attack"])
     known = {
-        **{key: x for key, x in tables.get("evaluation", {}).items() if key == "trigger"},
         "f": values["devices"].byzantine_per_round,  # the actual number
         "tolerate": values["devices"].tolerated_per_round,  # the number that the aggregator assumes
         "aggregator": values["aggregator"],
     }
-    return ATTACKS.read(ATTACKS.with_defaults(table, known), _field_names(AttackOptions)), options
+    if "trigger" in tables.get("evaluation", {}):
+        known["trigger"] = tables["evaluation"]["trigger"]
+    attack = ATTACKS.read(ATTACKS.with_defaults(table, known), also=_field_names(AttackOptions))
+    return attack, options

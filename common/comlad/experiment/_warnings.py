@@ -15,34 +15,43 @@ from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
 from comlad.rng import RandomStream, run_generator
 
+# Warn if a run expects at least this many rounds that sample more than f attackers.
+_MAX_UNSAFE_ROUNDS = 0.01
+# The test for sparse updates: its number of coordinates, and the share that must survive.
+_TEST_WIDTH = 500
+_MIN_SURVIVING_SHARE = 0.1
+
 
 def run_warnings(prepared: Prepared) -> list[str]:
     """All warnings that a program prints before a run."""
-    return [
-        *experiment_warnings(prepared.experiment),
-        *prepared.data.warnings,
-        *encoding_warnings(prepared.experiment.start_from, prepared.data.encoding),
-        *_sparsity_warnings(prepared),
-        *(line for each in prepared.features for line in each.method_warnings(prepared.method)),
-    ]
+    warnings = experiment_warnings(prepared.experiment)
+    warnings.extend(prepared.data.warnings)
+    warnings.extend(encoding_warnings(prepared.experiment.start_from, prepared.data.encoding))
+    warnings.extend(_sparsity_warnings(prepared))
+    for feature in prepared.features:
+        warnings.extend(feature.method_warnings(prepared.method))
+    return warnings
 
 
 def experiment_warnings(experiment: Experiment) -> list[str]:
     """The warnings that do not depend on the data."""
-    return [
-        *_split_warnings(experiment.problem),
-        *_robustness_warnings(experiment),
-        *_attack_warnings(experiment),
-        *(line for each in features_of(experiment) for line in each.warnings(experiment)),
-        *start_warnings(experiment.start_from, experiment.problem, experiment.seed),
-    ]
+    warnings = list(_split_warnings(experiment.problem))
+    warnings.extend(_robustness_warnings(experiment))
+    warnings.extend(_attack_warnings(experiment))
+    for feature in features_of(experiment):
+        warnings.extend(feature.warnings(experiment))
+    warnings.extend(start_warnings(experiment.start_from, experiment.problem, experiment.seed))
+    return warnings
 
 
 def _split_warnings(problem: object) -> Iterator[str]:
     if not isinstance(problem, SampleData) or type(problem).split_into is not SampleData.split_into:
         return  # a custom split may use any key
-    for key, split in (("alpha", "dirichlet"), ("similarity", "similarity"), ("data_seed", None)):
-        if getattr(problem, key) == getattr(SampleData(), key):
+
+    defaults = SampleData()
+    required_splits = {"alpha": "dirichlet", "similarity": "similarity", "data_seed": None}
+    for key, split in required_splits.items():
+        if getattr(problem, key) == getattr(defaults, key):
             continue
         if is_on_devices(problem):
             yield f'[problem] {key} has no effect with data = "devices", which is never split'
@@ -54,13 +63,16 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
     devices = experiment.devices
     aggregator = experiment.aggregator
     f = devices.tolerated_per_round
-    if (probability := devices.probability_of_more(f)) * experiment.rounds >= 0.01:
+
+    probability = devices.probability_of_more(f)
+    if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
         yield (
             f"[devices] per_round = {devices.per_round}: with {devices.tolerated} Byzantine "
             f"devices out of {devices.count}, one round in {round(1 / probability):,} samples more "
             f"than {f} of them, which no aggregator withstands; increase per_round, or set "
             "devices.max_staleness to aggregate the latest update of every device"
         )
+
     honest = devices.count - f
     waits = devices.max_staleness and devices.missing == "slow"
     if waits and (honest <= 2 * f or aggregator.shortfall(honest, f)):
@@ -69,25 +81,26 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             f"other {honest} updates are too few for the aggregator; add devices, lower "
             "devices.tolerate, or set devices.max_staleness = 0"
         )
+
     is_robust = aggregator.uses_f or 'preset "robust-low-bandwidth"' in experiment.filled_in
     if devices.tolerate is None and not devices.byzantine_count and is_robust:
         yield (
             "[devices] tolerate is not set and byzantine = 0, so the aggregator assumes f = 0 and "
             "may act like the mean; set devices.tolerate to the number of attackers to withstand"
         )
-    # With weights, `Weighting.warnings` covers the aggregator.
-    elif not weights_by_samples(experiment.problem) and (
-        warning := aggregator.warning(devices.aggregated, f)
-    ):
-        yield f"[aggregator] {warning}"
+    elif not weights_by_samples(experiment.problem):  # otherwise `Weighting.warnings` covers it
+        warning = aggregator.warning(devices.aggregated, f)
+        if warning:
+            yield f"[aggregator] {warning}"
 
 
 def _attack_warnings(experiment: Experiment) -> Iterator[str]:
     attack = experiment.attack
     devices = experiment.devices
+    schedule = experiment.attack_options.schedule
     if attack is not None and devices.byzantine_count == 0:
         yield "[attack] has no effect because [devices] byzantine = 0"
-    elif (schedule := experiment.attack_options.schedule) and schedule.is_empty(experiment.rounds):
+    elif schedule and schedule.is_empty(experiment.rounds):
         yield f"[attack] schedule includes none of the rounds 0 to {experiment.rounds - 1}"
     elif isinstance(attack, ReportsNoEffect) and not isinstance(attack, ExternalAttack):
         reason = attack.no_effect(devices.aggregated, experiment.rounds)
@@ -105,15 +118,19 @@ def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
         return
     if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
+
     n = experiment.devices.aggregated
     f = experiment.devices.tolerated_per_round
     rng = run_generator(0, RandomStream.DATA)
     width = prepared.method.width
     density = first.kept_count(width) / width
-    vectors = (rng.random((n, 500)) < density) * 1.0
+    vectors = (rng.random((n, _TEST_WIDTH)) < density).astype(np.float64)
     vectors[0, 0] = 1  # at least one coordinate is sent
     aggregate = experiment.aggregator(vectors, Context(f, rng, tuple(range(n))))
-    if (share := np.count_nonzero(aggregate) / vectors.any(axis=0).sum()) < 0.1:
+
+    sent_coordinates = vectors.any(axis=0).sum()
+    share = np.count_nonzero(aggregate) / sent_coordinates
+    if share < _MIN_SURVIVING_SHARE:
         yield (
             f"[compressor] keep = {first.keep}: on average {n * density:.2g} of {n} devices send "
             f"each coordinate, so {kind} discards {1 - share:.0%} of the coordinates as outliers; "

@@ -35,46 +35,41 @@ class Audits(Feature):
 
     def resolved(self) -> dict[str, Any]:
         experiment = self.experiment
-        settings = self.settings
-        devices = self.experiment.devices
+        devices = experiment.devices
         with error_context("[audit]"):
-            settings.check(devices.participants)
-            ids = list(settings.heterogeneous or ())
-            count = devices.count
-            are_ids = all(0 <= device < count for device in ids)
-            require(are_ids, "heterogeneous", ids, f"must be device ids from 0 to {count - 1}")
+            self.settings.check(devices.participants)
+            ids = list(self.settings.heterogeneous or ())
+            are_valid = all(0 <= device < devices.count for device in ids)
+            requirement = f"must be device ids from 0 to {devices.count - 1}"
+            require(are_valid, "heterogeneous", ids, requirement)
+
         rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
-        return {"audit": settings.resolved(experiment.device_state, rounding, devices.participants)}
+        audit = self.settings.resolved(experiment.device_state, rounding, devices.participants)
+        return {"audit": audit}
 
     def method_warnings(self, method: Method) -> Iterator[str]:
         experiment = self.experiment
         aggregator = self.experiment.aggregator
-        clips = any(isinstance(x, AdaptiveRobustClipping | Clipping) for x in aggregator.before)
+        clips = any(
+            isinstance(step, AdaptiveRobustClipping | Clipping) for step in aggregator.before
+        )
         decodes = isinstance(experiment.coding, DecodableCoding)
         if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
             yield (
                 "[audit] with an unclipped mean: one update with a large norm can ruin the model "
                 'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
             )
-        if experiment.keeps_subsets and not (reassigns_subsets(experiment) or self.run.data.copies):
+
+        keeps_all_data = reassigns_subsets(experiment) or self.run.data.copies
+        if experiment.keeps_subsets and not keeps_all_data:
             yield (
                 "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
                 'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
                 'downlink.permutation = "own"'
             )
+
         if method.state.has_optimizer:
-            vectors = method.state.vectors - len(experiment.estimator.replicated)
-            state = vectors * method.width * method.dtype.itemsize
-            rounds = experiment.rounds
-            participants = experiment.devices.participants
-            count = self.settings.expected_count(rounds, participants)
-            if count * state > (updates := rounds * participants * method.max_payload_bytes):
-                yield (
-                    f"[audit] uploads {state:,} bytes of device state per audit, so about "
-                    f"{count:.0f} audits cost {count * state / updates:.3g} times as much as all "
-                    "updates; on slow links, reduce per_round, alert and closing, or use a robust "
-                    "aggregator instead"
-                )
+            yield from self._upload_warnings(method)
         elif self.settings.heterogeneous and not has_negligible_tolerance(method):
             yield (
                 "[audit] heterogeneous: these devices can shift every coordinate by at least "
@@ -82,24 +77,51 @@ class Audits(Feature):
                 "failing an audit; list only devices whose hardware differs from the server's"
             )
 
+    def _upload_warnings(self, method: Method) -> Iterator[str]:
+        """Warn if the device states that audits need are larger than all updates together."""
+        rounds = self.experiment.rounds
+        participants = self.experiment.devices.participants
+        vectors = method.state.vectors - len(self.experiment.estimator.replicated)
+        state_bytes = vectors * method.width * method.dtype.itemsize
+        audits = self.settings.expected_count(rounds, participants)
+        audit_bytes = audits * state_bytes
+        update_bytes = rounds * participants * method.max_payload_bytes
+        if audit_bytes > update_bytes:
+            yield (
+                f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
+                f"{audits:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much as all "
+                "updates; on slow links, reduce per_round, alert and closing, or use a robust "
+                "aggregator instead"
+            )
+
     def adapt(self, method: Method) -> Method:
-        if self.settings.heterogeneous and (risk := arithmetic_risk(method)):
+        risk = arithmetic_risk(method) if self.settings.heterogeneous else None
+        if risk:
             message = (
                 f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
                 "hosts the server's CPU type and library builds"
             )
             raise ConfigError(message, key="audit.heterogeneous", code="conflict")
-        return replace(method, trailer_bytes=COMMITMENT_BYTES * needs_commitments(method.state))
+        trailer_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
+        return replace(method, trailer_bytes=trailer_bytes)
 
     def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
-        rounds = self.experiment.rounds
-        own = saved.get(Auditor.name)
-        auditor = Auditor(self.settings, method, roster, rounds=rounds, start=start, saved=own)
+
+        auditor = Auditor(
+            self.settings,
+            method,
+            roster,
+            rounds=self.experiment.rounds,
+            start=start,
+            saved=saved.get(Auditor.name),
+        )
         yield auditor
+
         if self.settings.rollback:
-            yield (rollback := Rollback(auditor, saved.get(Rollback.name)))
+            rollback = Rollback(auditor, saved.get(Rollback.name))
+            yield rollback
             if auditor.has_commitments and self.settings.strikes == 1:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
@@ -111,7 +133,9 @@ def reassigns_subsets(experiment: Experiment) -> bool:
     """Return True if the subsets of silent and excluded devices go to the other devices."""
     coding = experiment.coding
     audit = experiment.audit
-    if audit is None or not audit.reassign or type(coding) is not Cyclic or coding.load > 1:
+    if audit is None or not audit.reassign:
+        return False
+    if type(coding) is not Cyclic or coding.load > 1:
         return False
     # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
     return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

@@ -20,10 +20,13 @@ class Backdoors(Feature):
         experiment = self.experiment
         trigger = self.experiment.trigger
         assert trigger is not None
-        if getattr(experiment.attack, "trigger", None) not in (None, trigger):
+        attack_trigger = getattr(experiment.attack, "trigger", None)
+        if attack_trigger is not None and attack_trigger != trigger:
             message = "[evaluation] trigger differs from [attack] trigger; set only one of them"
             raise ConfigError(message, key="evaluation.trigger", code="conflict")
-        with error_context("[evaluation]" if experiment.evaluation.trigger else "[attack]"):
+
+        table = "[evaluation]" if experiment.evaluation.trigger else "[attack]"
+        with error_context(table):
             size = trigger.size(self.run.objective)
             if getattr(experiment.problem, "unit_rows", False):
                 message = "a trigger cannot be added to normalized rows; remove problem.unit_rows"
@@ -41,10 +44,16 @@ class Backdoors(Feature):
     def method_warnings(self, method: Method) -> Iterator[str]:
         data = self.run.all_data
         encoding = data.encoding
-        pixels = (data.train or data.held_out).get("features")
-        if encoding is None or pixels is None or len(encoding.shape) == 1 or encoding.scales:
+        samples = data.train or data.held_out
+        pixels = samples.get("features")
+        if encoding is None or pixels is None:
             return
-        if pixels.dtype != np.uint8 and (largest := pixels.max(initial=0)) > _MAX_PIXEL:
+        is_image = len(encoding.shape) != 1
+        if not is_image or encoding.scales or pixels.dtype == np.uint8:
+            return
+
+        largest = pixels.max(initial=0)
+        if largest > _MAX_PIXEL:
             yield (
                 "the trigger is nearly invisible, because its brightness is at most 1 and pixels "
                 f"reach {largest:.3g}; store the images as uint8, or scale them to [0, 1]"

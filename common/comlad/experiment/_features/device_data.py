@@ -60,19 +60,23 @@ class HeldOutEvaluator:
         assert is_on_devices(problem)
         encoding = described_encoding(problem)
         self._every = every
-        data = {i: evaluation_data(problem, encoding, each, 1) for i, each in held_out.items()}
-        self._objectives = {i: cast("Problem", problem).objective(data[i]) for i in data}
+        self._objectives: dict[int, Objective] = {}
+        for device, samples in held_out.items():
+            data = evaluation_data(problem, encoding, samples, 1)
+            self._objectives[device] = cast("Problem", problem).objective(data)
 
     def round_metrics(
         self, device: int, round: int, model: Vector, buffers: Vector
     ) -> Mapping[str, float]:
-        return {} if round % self._every else self.final_metrics(device, model, buffers)
+        if round % self._every != 0:
+            return {}
+        return self.final_metrics(device, model, buffers)
 
     @np.errstate(over="ignore", invalid="ignore")
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
-        if (objective := self._objectives.get(device)) is None:
+        if device not in self._objectives:
             return {}
-        objective = objective.with_buffers(buffers)
+        objective = self._objectives[device].with_buffers(buffers)
         metrics = dict(objective.evaluate(model.astype(objective.dtype, copy=False)))
         metrics["loss"] = metrics.pop("held_out_loss", metrics["loss"])  # without a regularizer
         return metrics
@@ -90,21 +94,24 @@ def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
     if not is_on_devices(problem):
         data = experiment.load_data()
         return problem, data, data
-    described, data, shown = _load_test(problem, count)
-    if experiment.start_from is not None and open_columns(described):  # reuse that run's scales
+
+    completed, data, server_data = _load_test(problem, count)
+    if experiment.start_from is not None and open_columns(completed):  # reuse that run's scales
         earlier = start_tables(experiment.start_from).get("problem", {})
-        described, data, shown = _load_test(with_scales_of(described, earlier), count)
-    return cast("Problem", described), data, shown
+        completed, data, server_data = _load_test(with_scales_of(completed, earlier), count)
+    return cast("Problem", completed), data, server_data
 
 
 def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]:
+    """Like `load_data`, for a server that has at most a test set."""
     problem, samples, warnings = read_test_samples(problem)
     if samples is not None and problem.standardize == "test" and open_columns(problem):
-        problem, of_scales = with_test_scales(problem, samples)
-        warnings += tuple(of_scales)
+        problem, scale_warnings = with_test_scales(problem, samples)
+        warnings += tuple(scale_warnings)
+
     encoding = described_encoding(problem)
     test = {} if samples is None else problem.encoded(encoding, samples.features, samples.labels)
-    data = Data({}, test, encoding=encoding, warnings=warnings)
+    data = Data(train={}, held_out=test, encoding=encoding, warnings=warnings)
     return problem, data, evaluation_data(problem, encoding, test, count)
 
 

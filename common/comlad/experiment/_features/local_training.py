@@ -41,15 +41,19 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
     step = experiment.step
     if not isinstance(step, Sgd):
         return
-    unit = local.learning_rate or 1.0  # plain local steps divide the model difference by their rate
-    of_senders = isinstance(experiment.aggregator.rule, MeanOfSenders) and _sends_top_k(experiment)
-    factor = step.learning_rate / unit
-    most = 1.5 if of_senders else 5.0
-    if not 0.05 * (1 - step.momentum) <= factor <= most:
-        effect = "may diverge" if factor > most else "will barely progress"
+
+    # Plain local steps divide the model difference by their rate.
+    averaging_rate = local.learning_rate or 1.0
+    factor = step.learning_rate / averaging_rate
+    averages_senders = isinstance(experiment.aggregator.rule, MeanOfSenders)
+    max_factor = 1.5 if averages_senders and _sends_top_k(experiment) else 5.0
+    min_factor = 0.05 * (1 - step.momentum)
+    if not min_factor <= factor <= max_factor:
+        effect = "may diverge" if factor > max_factor else "will barely progress"
         yield (
             f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} times as "
-            f"far as the local steps, so training {effect}; a rate of {unit:g} averages the models"
+            f"far as the local steps, so training {effect}; a rate of {averaging_rate:g} averages "
+            "the models"
         )
 
 
@@ -72,13 +76,16 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
             "because error feedback already acts as momentum"
         )
+    if not is_top_k:
+        return
+
     kind = AGGREGATORS.kind_of(aggregator.rule)
     remedy = f"use mean-of-senders after clipping, or {_USE_ROUND_ROBIN}"
-    if is_top_k and kind in COORDINATE_WISE:
+    if kind in COORDINATE_WISE:
         yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
-    elif is_top_k and any(isinstance(each, NearestNeighborMixing) for each in aggregator.before):
+    elif any(isinstance(stage, NearestNeighborMixing) for stage in aggregator.before):
         yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
-    elif is_top_k and experiment.devices.tolerated and experiment.audit is None:
+    elif experiment.devices.tolerated and experiment.audit is None:
         yield (
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
             f"device sends; add [audit], or {_USE_ROUND_ROBIN}"
@@ -86,6 +93,7 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def sends_model_changes(experiment: Experiment) -> bool:
+    """Return True if an update is a model difference instead of a gradient."""
     return experiment.local.optimizer is not None or experiment.uses_scripts
 
 

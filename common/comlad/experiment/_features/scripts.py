@@ -40,7 +40,7 @@ class _SampleCounts(RoundHook):
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
-        self._closed = roster.samples
+        self._recorded = roster.samples  # the counts when the last round closed
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         trailer = indices[-SAMPLES_TRAILER_BYTES:]
@@ -53,7 +53,7 @@ class _SampleCounts(RoundHook):
         return indices[:-SAMPLES_TRAILER_BYTES]
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        self._closed = self._roster.samples
+        self._recorded = self._roster.samples
 
     def record(self) -> Mapping[str, Any]:
-        return {"samples": self._closed}
+        return {"samples": self._recorded}

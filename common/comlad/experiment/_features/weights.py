@@ -38,4 +38,5 @@ def sample_counts(run: Loaded) -> dict[int, int]:
     """The sample count of each device, if counts are weights and the data is on this machine."""
     if not weights_by_samples(run.experiment.problem):
         return {}
-    return dict(enumerate(map(int, run.all_data.train.get("sizes", ()))))
+    sizes = run.all_data.train.get("sizes", ())
+    return {device: int(size) for device, size in enumerate(sizes)}
