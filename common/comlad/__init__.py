@@ -1,5 +1,8 @@
 """Byzantine-robust, communication-efficient distributed training.
 
+To read the source, start with `comlad.experiment`, which describes a run, and `comlad.method`,
+which contains the stages of a round.
+
 Examples:
     result = comlad.run("digits.toml", {"step.learning_rate": 0.1})
     comparison = comlad.study("compare.toml")
@@ -30,8 +33,12 @@ __version__ = "0.1.0"
 _SOURCES = {
     "aggregate": "comlad.aggregation",
     "attack": "comlad.attacks",
-    **dict.fromkeys(("FinishedRun", "FinishedStudy", "run", "study"), "comlad_lab.api"),
-    **dict.fromkeys(("join", "save_initial"), "comlad_device.script"),
+    "FinishedRun": "comlad_lab.api",
+    "FinishedStudy": "comlad_lab.api",
+    "run": "comlad_lab.api",
+    "study": "comlad_lab.api",
+    "join": "comlad_device.script",
+    "save_initial": "comlad_device.script",
 }
 
 if TYPE_CHECKING:
@@ -50,4 +57,4 @@ else:
         raise AttributeError(f"module 'comlad' has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        return [*{*globals(), *__all__}]
+        return list(set(globals()) | set(__all__))

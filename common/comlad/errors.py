@@ -104,10 +104,15 @@ def describe_exception(error: Exception) -> str:
     """Describe an unexpected exception in one line: its type, message and source location."""
     text = " ".join(f"{type(error).__name__}: {error}".split())
     frames = traceback.extract_tb(error.__traceback__)
-    return f"{text} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else text
+    if not frames:
+        return text
+    innermost = frames[-1]
+    return f"{text} ({innermost.filename}, line {innermost.lineno})"
 
 
 def listed(names: Sequence[object], most: int = 10) -> str:
     """Join names or IDs for a message, shortening a long list to "a, b and 5 more"."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(map(str, names[:most])) + more
+    text = ", ".join(str(name) for name in names[:most])
+    if len(names) > most:
+        text += f" and {len(names) - most} more"
+    return text

@@ -38,19 +38,25 @@ def open_synced(path: Path) -> Iterator[BinaryIO]:
 @contextmanager
 def replacing(path: Path) -> Iterator[BinaryIO]:
     """Open a temporary file that atomically replaces `path` once it is flushed."""
-    with open_synced(draft := path.with_suffix(".draft")) as file:
+    draft = path.with_suffix(".draft")
+    with open_synced(draft) as file:
         yield file
     draft.replace(path)
     sync_directory(path.parent)
 
 
 def write_file(path: Path, contents: str | bytes) -> None:
-    """Write an output file atomically, creating its directory if necessary."""
+    """Write an output file atomically, creating its directory if necessary.
+
+    Raises:
+        ConfigError: The file cannot be written. The error blames --out.
+    """
     draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            draft.write_bytes(contents.encode() if isinstance(contents, str) else contents)
+            data = contents.encode() if isinstance(contents, str) else contents
+            draft.write_bytes(data)
             draft.replace(path)
         finally:
             draft.unlink(missing_ok=True)
@@ -85,10 +91,18 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)
-    columns = list(dict.fromkeys(key for row in rows for key in row))
-    return csv_text([columns, *([row.get(key) for key in columns] for row in rows)])
+    columns: dict[str, None] = {}  # a set that keeps the order of first occurrence
+    for row in rows:
+        columns.update(dict.fromkeys(row))
+
+    lines: list[Iterable[object]] = [columns]
+    for row in rows:
+        lines.append([row.get(column) for column in columns])
+    return csv_text(lines)
 
 
 def csv_text(rows: Iterable[Iterable[object]]) -> str:
-    csv.writer(text := io.StringIO(), lineterminator="\n").writerows(rows)
+    """Format rows of cells as CSV with Unix line endings; None becomes an empty cell."""
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue()

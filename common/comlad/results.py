@@ -27,14 +27,13 @@ def load(*directories: str | Path) -> "DataFrame":
     Raises:
         ConfigError: pandas is missing, a directory has no results, or runs and studies are mixed.
     """
-    studies = [each for each in directories if Path(each, "results.csv").exists()]
+    studies = [directory for directory in directories if Path(directory, "results.csv").exists()]
     if 0 < len(studies) < len(directories):
         message = f"{studies[0]} contains a study; load studies and single runs separately"
         raise ConfigError(message, code="conflict")
     if studies:
-        return data_frame(row for study in studies for row in _study_rows(study))
-    rows = ({"run": str(run), **row} for run in directories for row in RunReader(Path(run)).rows())
-    return data_frame(rows)
+        return data_frame(_study_rows(studies))
+    return data_frame(_run_rows(directories))
 
 
 def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
@@ -45,12 +44,26 @@ def data_frame(rows: Iterable[Mapping[str, Any]]) -> "DataFrame":
     return DataFrame(list(rows))
 
 
-def _study_rows(directory: str | Path) -> Iterator[dict[str, Any]]:
-    """The rows of results.csv; labels stay strings, even "0.10" and "None"."""
-    file = Path(directory, "results.csv")
-    with reading(file), file.open(encoding="utf-8", newline="") as lines:
-        for row in csv.DictReader(lines):
-            columns = list(row)
-            numbers = columns[columns.index("seed") : columns.index("failure")]
-            parsed = {x: int(row[x]) if row[x].isdecimal() else float(row[x]) for x in numbers}
-            yield {"study": str(directory), **row, **parsed}
+def _run_rows(directories: Iterable[str | Path]) -> Iterator[dict[str, Any]]:
+    for directory in directories:
+        for row in RunReader(Path(directory)).rows():
+            yield {"run": str(directory), **row}
+
+
+def _study_rows(directories: Iterable[str | Path]) -> Iterator[dict[str, Any]]:
+    """The rows of each study's results.csv."""
+    for directory in directories:
+        file = Path(directory, "results.csv")
+        with reading(file), file.open(encoding="utf-8", newline="") as lines:
+            for row in csv.DictReader(lines):
+                yield {"study": str(directory), **row, **_numbers(row)}
+
+
+def _numbers(row: Mapping[str, str]) -> dict[str, float]:
+    """Parse the numeric columns of results.csv. Labels stay strings, even "0.10" and "None"."""
+    columns = list(row)
+    numbers = {}
+    for column in columns[columns.index("seed") : columns.index("failure")]:
+        text = row[column]
+        numbers[column] = int(text) if text.isdecimal() else float(text)
+    return numbers

@@ -48,6 +48,7 @@ class Purpose(IntEnum):
 
 
 def run_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:
+    """The server's generator for one stream and round. Equal arguments give equal draws."""
     return Generator(Philox(SeedSequence(seed, spawn_key=(stream, round))))
 
 
@@ -68,6 +69,7 @@ def device_key(seed: int, device: int) -> bytes:
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
+    """A device's generator for one purpose and round; `key` is its `device_key`."""
     counter = np.array([0, 0, purpose, round], np.uint64)
     return Generator(Philox(_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
 
@@ -78,14 +80,25 @@ def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> G
 
 
 def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[bytes], Generator]:
-    """`restart` as a function of the key alone, for the many devices of one round."""
+    """Return a function that resets `generator` to the `device_generator` of a key.
+
+    It is faster than `restart` for the many devices of one round. Every call returns the same
+    object, so finish the draws of one device before the next call.
+    """
     bit_generator = generator.bit_generator
-    position = {"counter": (0, 0, int(purpose), round)}
-    empty_buffer = {"buffer": (0, 0, 0, 0), "buffer_pos": 4, "has_uint32": 0, "uinteger": 0}
-    state = {"bit_generator": "Philox", "state": position, **empty_buffer}
+    counter_and_key = {"counter": (0, 0, int(purpose), round)}
+    state = {
+        "bit_generator": "Philox",
+        "state": counter_and_key,
+        # Mark the buffers as used up, so that no numbers of the previous key remain.
+        "buffer": (0, 0, 0, 0),
+        "buffer_pos": 4,
+        "has_uint32": 0,
+        "uinteger": 0,
+    }
 
     def reset(key: bytes) -> Generator:
-        position["key"] = _key(key).numbers
+        counter_and_key["key"] = _key(key).numbers
         bit_generator.state = state
         return generator
 
