@@ -12,7 +12,7 @@ from expected_errors import raises
 import comlad.config
 from comlad.audit import Audit
 from comlad.config import read_toml, unknown, with_assignments
-from comlad.experiment import read_experiment
+from comlad.experiment import read_experiment, read_experiment_file
 from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.network._table import _ServerKeys
@@ -192,3 +192,37 @@ def test_gives_our_option(
 
     assert caught.value.code == 2
     assert suggestion in capsys.readouterr().err.splitlines()[-1]
+
+
+EXPERIMENT_FILE = """
+rounds = 2
+devices.count = 9
+problem.kind = "softmax-regression"
+estimator.kind = "ef14"
+step.learning_rate = 0.1
+"""
+
+
+def renamed_error(directory: Path, key: str, value: str, source: str) -> str:
+    """The message for a former name that is set in the experiment file or with --set."""
+    file = directory / "experiment.toml"
+    assignment = f"{key}={value}"
+    if source == "file":
+        file.write_text(EXPERIMENT_FILE + assignment, "utf-8")
+        options = []
+    else:
+        file.write_text(EXPERIMENT_FILE, "utf-8")
+        options = [assignment]
+
+    with raises("renamed", key) as caught:
+        read_experiment_file(file, options)
+    return str(caught.value).removeprefix(f"{file}:")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_gives_the_new_name_of_step_decay(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "step.decay", "0.1", source)
+
+    assert "use 'inverse_time'" in message
+    assert "estimator" not in message
+    read("step.inverse_time=0.1")
