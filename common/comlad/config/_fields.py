@@ -26,7 +26,7 @@ from typing import (
 )
 
 from comlad.config._checks import error_context, invalid, require
-from comlad.config._names import unknown
+from comlad.config._names import check_renamed_value, unknown
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -99,13 +99,14 @@ def _convert(key: str, value: object, hint: Any) -> Any:
         for option in arguments:
             try:
                 return _convert(key, value, option)
-            except ConfigError:
-                # An error inside a nested table is more specific than the one below.
-                if _reads_nested_table(option, value):
+            except ConfigError as error:
+                # These errors are more specific than the one below.
+                if error.code == "renamed" or _reads_nested_table(option, value):
                     raise
     elif origin is Literal:
         if value in arguments:
             return value
+        check_renamed_value(key, value, choices=arguments)
     elif origin is tuple:
         if isinstance(value, list | tuple):
             return tuple(_convert(key, item, arguments[0]) for item in value)

@@ -62,6 +62,15 @@ def unknown(
     return ConfigError(f"{problem}; {hint}", key=key, code="unknown-name")
 
 
+def check_renamed_value(key: str, value: object, choices: Collection[object]) -> None:
+    """Raise ConfigError if the value of a key is the former name of one of its `choices`."""
+    for alias in _read_aliases()["value"]:
+        new = alias["new"][0]
+        if alias["key"] == key and value in alias["old"] and new in choices:
+            message = f'{key} = "{value}" was renamed; set {key} = "{new}"'
+            raise ConfigError(message, key=key, code="renamed")
+
+
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option or command."""
 

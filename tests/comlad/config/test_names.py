@@ -226,3 +226,16 @@ def test_gives_the_new_name_of_step_decay(tmp_path: Path, source: str) -> None:
     assert "use 'inverse_time'" in message
     assert "estimator" not in message
     read("step.inverse_time=0.1")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_gives_the_new_name_of_a_value(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "devices.missing", '"late"', source)
+
+    assert 'was renamed; set missing = "slow"' in message
+    read("devices.missing=slow")
+
+
+def test_applies_a_renamed_value_only_to_its_key() -> None:
+    with raises("wrong-type", "devices.too_few"):
+        read("devices.too_few=late")
