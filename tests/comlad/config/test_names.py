@@ -239,3 +239,12 @@ def test_gives_the_new_name_of_a_value(tmp_path: Path, source: str) -> None:
 def test_applies_a_renamed_value_only_to_its_key() -> None:
     with raises("wrong-type", "devices.too_few"):
         read("devices.too_few=late")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_sends_the_devices_of_a_network_to_a_group(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "network.devices", "[2]", source)
+
+    assert "[network.groups.NAME] devices" in message
+    assert "[devices] count" not in message
+    read("network.groups.slow.devices=[2]")
