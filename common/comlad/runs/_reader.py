@@ -9,7 +9,7 @@ from typing import Any, BinaryIO
 from comlad.config import error_context, read_toml, unreadable
 from comlad.errors import ConfigError, RoundError
 from comlad.runs._metrics import site_metrics
-from comlad.runs._records import RoundRecord
+from comlad.runs._records import RoundRecord, check_renamed_keys
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
 
@@ -126,13 +126,21 @@ class RunReader:
 
 
 def read_summary(directory: Path) -> dict[str, Any] | None:
-    """The contents of a run's summary.json; None if the run has not ended."""
+    """The contents of a run's summary.json; None if the run has not ended.
+
+    Raises:
+        ConfigError: The file is invalid, or has a key that has been renamed.
+    """
     file = directory / "summary.json"
     with reading(file):
         try:
-            return dict(json.loads(file.read_text("utf-8")))
+            summary = dict(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
+
+    with error_context(f"{file}:"):
+        check_renamed_keys(summary)
+    return summary
 
 
 def made_no_step(summary: Mapping[str, Any]) -> bool:

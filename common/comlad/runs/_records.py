@@ -40,6 +40,9 @@ _DEVICE_FIELDS = (
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
 _OPTIONAL = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
 
+# The current name of each former key of rounds.jsonl and summary.json.
+_RENAMED_KEYS = {"unlike": "mismatched_builds"}
+
 
 class Finding(NamedTuple):
     """A failed audit of a device's reply in a round."""
@@ -287,7 +290,13 @@ class RoundRecord:
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
-        """Read a record from a line of rounds.jsonl; raises KeyError if a key is missing."""
+        """Read a record from a line of rounds.jsonl.
+
+        Raises:
+            KeyError: A required key is missing.
+            ConfigError: The line has a key that has been renamed.
+        """
+        check_renamed_keys(line)
         verbatim_keys = (*_OPTIONAL, "skipped", "seconds", "simulated_seconds")
         verbatim = {key: line[key] for key in verbatim_keys if key in line}
         builds = line.get("mismatched_builds", {})
@@ -305,6 +314,17 @@ class RoundRecord:
             staleness=_with_int_keys(line.get("staleness", {})),
             **verbatim,
         )
+
+
+def check_renamed_keys(result: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a round or a summary has a former key, whose value would be lost."""
+    for old, new in _RENAMED_KEYS.items():
+        if old in result:
+            message = (
+                f'the result key "{old}" was renamed to "{new}"; replace "{old}" with "{new}" in '
+                "the run's rounds.jsonl and summary.json"
+            )
+            raise ConfigError(message, key=old, code="renamed")
 
 
 def _with_string_keys(by_device: Mapping[int, Any]) -> dict[str, Any]:
