@@ -111,10 +111,7 @@ def _convert(key: str, value: object, hint: Any) -> Any:
         if isinstance(value, list | tuple):
             return tuple(_convert(key, item, arguments[0]) for item in value)
     elif hint is float and isinstance(value, int) and not is_bool:
-        try:
-            return float(value)
-        except OverflowError as error:
-            raise invalid(key, value, "must be a number below 10^308") from error
+        return _to_float(key, value)
     elif not isinstance(hint, type):
         message = f"{key} has the type {hint}, which cannot be read from TOML"
         raise ConfigError(message, key=key, code="wrong-type")
@@ -125,6 +122,13 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     elif isinstance(value, hint) and (hint is bool or not is_bool):
         return value
     raise invalid(key, value, f"must be {_describe(hint)}", code="wrong-type")
+
+
+def _to_float(key: str, value: int) -> float:
+    try:
+        return float(value)
+    except OverflowError as error:
+        raise invalid(key, value, "must be a number below 10^308") from error
 
 
 def _reads_nested_table(hint: Any, value: object) -> bool:
