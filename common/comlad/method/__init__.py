@@ -5,6 +5,8 @@
 A round calls the stages and never asks which implementation it has. To add one, write a class
 in the stage's module and select it in `device_method` or `round_aggregator`. New settings go into
 the stage's table, and into `comlad.wire.Welcome` if it runs on devices.
+
+Read `_method.py` first: it defines `Method` and selects the stages that run on a device.
 """
 
 from comlad.method._aggregator import (
@@ -38,7 +40,6 @@ from comlad.method._method import (
     StateLayout,
     device_method,
     split_keys,
-    uncompressed,
 )
 from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
@@ -74,5 +75,4 @@ __all__ = [
     "model_checksum",
     "round_aggregator",
     "split_keys",
-    "uncompressed",
 ]

@@ -70,7 +70,7 @@ class Aggregate(NamedTuple):
 
     values: Vector | Skipped  # g_t, shape (Q,) or that of `columns`
     columns: NDArray[Any] | None = None  # the ascending coordinates outside which g_t is zero
-    is_scratch: bool = False  # no one else holds `values`, so the next stage may overwrite it
+    is_scratch: bool = False  # the next stage may overwrite `values`
     distances: Sequence[float] = ()  # ‖v_i − g_t‖ of each vector; empty if it was not measured
     kept: Vector | None = None  # g_t for the next round; None unless a stage needs it
     state: _Arrays = MappingProxyType({})  # the stage's new state
@@ -85,7 +85,7 @@ class Collector(Protocol):
         """Store the validated payloads of some devices."""
 
     def take(self, devices: Sequence[int]) -> Any:
-        """Hand over the vectors of these devices, in ascending order of id, and forget all."""
+        """Return the vectors of these devices, given in ascending order, and empty the store."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -111,31 +111,38 @@ class RoundAggregator:
         """Create the collector for a round with these participants and this shared mask key."""
         return _Matrix(devices, self.width, self.dtype)
 
-    def __call__(self, vectors: Any, given: AggregatorInput) -> Aggregate:
-        """Combine the vectors that this stage's collector has handed over."""
-        result = self._combine(vectors, given)
+    def __call__(self, vectors: Any, inputs: AggregatorInput) -> Aggregate:
+        """Combine the vectors returned by `take` of this stage's collector."""
+        result = self._combine(vectors, inputs)
         if self.keeps_aggregate and not isinstance(result.values, Skipped):
             return result._replace(kept=result.values, is_scratch=False)
         return result
 
-    def _combine(self, vectors: Any, given: AggregatorInput) -> Aggregate:
-        context = given.context
-        # Accepted replies are finite, so a stand-in with the same number of rows spares a pass.
-        rows = vectors if self.may_overflow else np.zeros((len(context.devices or ()), 1))
-        if (reason := self.aggregation.shortfall_of(rows, context)) is not None:
+    def _combine(self, vectors: Any, inputs: AggregatorInput) -> Aggregate:
+        context = inputs.context
+        if self.may_overflow:
+            rows = vectors
+        else:
+            # Accepted replies are finite. A placeholder with as many rows avoids scanning them.
+            device_count = len(context.devices or ())
+            rows = np.zeros((device_count, 1))
+        reason = self.aggregation.shortfall_of(rows, context)
+        if reason is not None:
             return Aggregate(Skipped(reason))
+
         try:
-            return self._aggregate(vectors, context, given.measure)
+            return self._aggregate(vectors, context, inputs.measure)
         except NormOverflowError as error:  # the run has diverged
             return Aggregate(Skipped(str(error)))
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
         values = self.aggregation(vectors, context)
-        distances = np.sqrt(squared_distances_to(vectors, values)).tolist() if measure else ()
+        distances = _distances(vectors, values) if measure else ()
         return Aggregate(values, distances=distances)
 
-    def _empty(self) -> Vector:
-        return recycled(self.width, np.float64 if self.keeps_aggregate else self.model_dtype)
+    def _empty_aggregate(self) -> Vector:
+        dtype = np.float64 if self.keeps_aggregate else self.model_dtype
+        return recycled(self.width, dtype)
 
 
 def round_aggregator(
@@ -145,33 +152,60 @@ def round_aggregator(
     compressors: Sequence[Compressor],
     rounding: float,
 ) -> RoundAggregator:
-    """Select the cheapest aggregator stage; `dense` works for every method without a decoder.
+    """Select the cheapest aggregator stage that a method supports.
 
-    `compressors` and `rounding` are the `possible_compressors` and the `rounding` of the method.
+    Args:
+        dense: The default stage, whose settings the selected stage inherits.
+        compressors: The method's `possible_compressors`.
+        rounding: The method's `rounding`, which a decoder uses as its tolerance.
     """
-    settings = vars(dense)
-    aggregation = dense.aggregation
     if isinstance(coding, DecodableCoding):
-        settings = vars(replace(dense, may_overflow=True))
-        return _Decoder(**settings, coding=coding, rounding=rounding)
+        decoder_settings = vars(replace(dense, may_overflow=True))
+        return _DecodingAggregator(**decoder_settings, coding=coding, rounding=rounding)
     if not aggregates_messages(estimator):
         return dense
-    first = chain_stages(compressors[0])[0]
-    if isinstance(first, Sparsifier) and len(compressors) == 1:
-        builtin = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
-        is_builtin = {type(aggregation.rule), *map(type, aggregation.before)} <= builtin
-        # Round-robin is defined this way. For other masks it is an optimization.
-        ignores_zeros = is_builtin and not aggregation.uses_previous
-        if mask_scope(first) == "round" and (isinstance(first, RoundRobin) or ignores_zeros):
+
+    settings = vars(dense)
+    aggregation = dense.aggregation
+    first_stage = chain_stages(compressors[0])[0]
+    if isinstance(first_stage, Sparsifier) and len(compressors) == 1:
+        if _can_aggregate_mask(aggregation, first_stage):
             return _MaskAggregator(**settings, compressor=compressors[0])
-        if (
-            set(map(type, aggregation.before)) <= {Clipping, AdaptiveRobustClipping}
-            and first.kept_count(dense.width) <= _MAX_DENSITY * dense.width
-            and has_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
-        ):
+        if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
-    is_long = dense.width >= _LONG and aggregation.reads_rows
-    return _BlockAggregator(**settings) if is_long else dense
+    if dense.width >= _LONG and aggregation.reads_rows:
+        return _BlockAggregator(**settings)
+    return dense
+
+
+def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> bool:
+    """Return True if only the columns of a mask that all devices share need to be aggregated."""
+    if mask_scope(sparsifier) != "round":
+        return False
+    if isinstance(sparsifier, RoundRobin):  # round-robin is defined this way
+        return True
+
+    # For other masks it is an optimization, which requires that all-zero columns have no effect.
+    builtin_types = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
+    stages = [aggregation.rule, *aggregation.before]
+    is_builtin = all(type(stage) in builtin_types for stage in stages)
+    return is_builtin and not aggregation.uses_previous
+
+
+def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, width: int) -> bool:
+    """Return True if aggregating the vectors in sparse form is both supported and faster."""
+    clipping_types = (Clipping, AdaptiveRobustClipping)
+    if any(type(stage) not in clipping_types for stage in aggregation.before):
+        return False
+    if sparsifier.kept_count(width) > _MAX_DENSITY * width:
+        return False
+    return has_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
+
+
+def _distances(vectors: Any, aggregate: Vector) -> Sequence[float]:
+    """The Euclidean distance of each vector from the aggregate."""
+    distances: list[float] = np.sqrt(squared_distances_to(vectors, aggregate)).tolist()
+    return distances
 
 
 @dataclass(frozen=True, eq=False)
@@ -192,7 +226,8 @@ class _MaskAggregator(RoundAggregator):
         result = super()._aggregate(matrix, context, measure)
         if self.allows_columns:
             return result._replace(columns=columns)
-        values = self._empty()
+
+        values = self._empty_aggregate()
         values.fill(0)
         values[columns] = result.values
         return result._replace(values=values, is_scratch=True)
@@ -206,9 +241,9 @@ class _BlockAggregator(RoundAggregator):
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
         rows = Rows(vectors, self.width, self.dtype)
-        values = self.aggregation.by_blocks(rows, context, self._empty())
-        distances = np.sqrt(squared_distances_to(rows, values)).tolist() if measure else ()
-        return Aggregate(values, None, True, distances)
+        values = self.aggregation.by_blocks(rows, context, self._empty_aggregate())
+        distances = _distances(rows, values) if measure else ()
+        return Aggregate(values, is_scratch=True, distances=distances)
 
 
 class _SparseAggregator(RoundAggregator):
@@ -220,23 +255,29 @@ class _SparseAggregator(RoundAggregator):
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
         rule = cast("SparseAggregator", self.aggregation.rule)
         clipped = vectors
-        columns = None
-        for clipping in self.aggregation.before:  # it only rescales vectors by their norms
-            rows = clipping(np.stack([each.values for each in clipped], dtype=self.dtype), context)
-            clipped = [each._replace(values=row) for each, row in zip(vectors, rows, strict=True)]
+        for clipping in self.aggregation.before:
+            # Clipping rescales each vector by its norm, so it does not need the indices.
+            rows = np.stack([vector.values for vector in clipped], dtype=self.dtype)
+            rows = clipping(rows, context)
+            clipped = [
+                vector._replace(values=row) for vector, row in zip(vectors, rows, strict=True)
+            ]
+
         parts = _sparse.aggregate_blocks(rule, clipped, context, self.width)
+        columns = None
         if self.allows_columns and _sparse.is_mostly_zero(clipped, self.width):
             columns, values = _sparse.nonzero(parts)
         else:
-            values = self._empty()
+            values = self._empty_aggregate()
             for start, part in parts:
                 values[start : start + len(part)] = part
+
         distances = _sparse.distances(vectors, values, columns) if measure else ()
-        return Aggregate(values, columns, columns is None, distances)
+        return Aggregate(values, columns=columns, is_scratch=columns is None, distances=distances)
 
 
 @dataclass(frozen=True, eq=False)
-class _Decoder(RoundAggregator):
+class _DecodingAggregator(RoundAggregator):
     """Decodes the exact mean from a gradient code such as DRACO; aggregates if that fails."""
 
     coding: DecodableCoding
@@ -245,27 +286,30 @@ class _Decoder(RoundAggregator):
     def shortfall(self, n: int, f: int) -> str | None:
         return None  # only decoding tells whether the vectors suffice
 
-    def _combine(self, vectors: Any, given: AggregatorInput) -> Aggregate:
-        devices = given.context.devices or ()
+    def _combine(self, vectors: Any, inputs: AggregatorInput) -> Aggregate:
+        devices = inputs.context.devices or ()
         received = ReceivedVectors(
             vectors=vectors,
             devices=devices,
-            tasks=given.tasks[list(devices)],
-            device_count=len(given.tasks),
-            rng=run_generator(given.seed, RandomStream.DECODING, given.round),
-            state=given.state,
+            tasks=inputs.tasks[list(devices)],
+            device_count=len(inputs.tasks),
+            rng=run_generator(inputs.seed, RandomStream.DECODING, inputs.round),
+            state=inputs.state,
             rounding=self.rounding,
         )
         decoded = self.coding.decode(received)
+
         if decoded.mean is not None:
             result = Aggregate(decoded.mean)
         elif self.coding.on_failure == "skip":
             reason = "decoding failed: no set of Byzantine devices explains the replies"
             result = Aggregate(Skipped(reason))
         else:
-            result = super()._combine(self.coding.unbiased_estimates(received), given)
-        failed = decoded.mean is None
-        return result._replace(state=decoded.state, suspects=decoded.suspects, decode_failed=failed)
+            estimates = self.coding.unbiased_estimates(received)
+            result = super()._combine(estimates, inputs)
+        return result._replace(
+            state=decoded.state, suspects=decoded.suspects, decode_failed=decoded.mean is None
+        )
 
 
 class _Matrix:

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
-from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -46,6 +45,8 @@ _FRAMING_BYTES = 32
 _LARGEST = 1e30
 # Rounds between two checksums of w. A checksum takes longer than decoding a sparse update.
 _CHECKSUM_EVERY = 16
+# The fields of `ModelUpdate` that a snapshot stores as arrays of bytes.
+_BYTE_FIELDS = ("values", "indices", "mask_key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +78,11 @@ class Downlink:
             if self.keep is not None:
                 raise ConfigError("keep requires bits; set bits too", key="keep", code="conflict")
             return
+
         is_valid = self.bits in (1, 2, 4, 8, 16, 32)
         require(is_valid, "bits", self.bits, "must be 1, 2, 4, 8, 16 or 32")
-        if key := "dtype" if self.dtype else "delta" if self.delta else "":
+        if self.dtype or self.delta:
+            key = "dtype" if self.dtype else "delta"
             message = f"{key} cannot be combined with bits, which sets the encoding; remove one"
             raise ConfigError(message, key=key, code="conflict")
 
@@ -128,23 +131,35 @@ class SentModel:
         return cls(model, _digest(_bytes_of(model)))
 
     def after(self, change: Payload, mask_key: bytes) -> "SentModel":
-        """The model after adding a compressed change."""
-        parts = bytes(change.value_bytes), change.index_bytes, mask_key
-        updates = (*self.updates, ModelUpdate(self.id, len(change.values), *parts))[-MAX_UPDATES:]
-        sizes = accumulate(update.payload_bytes + _FRAMING_BYTES for update in reversed(updates))
-        too_old = sum(size > self.model.nbytes for size in sizes)
-        new_id = _digest(self.id.to_bytes(8, "little"), *parts)
-        return SentModel(add_change(self.model, change), new_id, updates[too_old:])
+        """The model after adding a compressed change, which is also appended to `updates`."""
+        update = ModelUpdate(
+            base=self.id,
+            kept=len(change.values),
+            values=bytes(change.value_bytes),
+            indices=change.index_bytes,
+            mask_key=mask_key,
+        )
+        updates = (*self.updates, update)[-MAX_UPDATES:]
+        updates = _newest_within(updates, max_bytes=self.model.nbytes)
+
+        old_id = self.id.to_bytes(8, "little")
+        new_id = _digest(old_id, update.values, update.indices, update.mask_key)
+        return SentModel(add_change(self.model, change), new_id, updates)
 
     def to_arrays(self, updates: int = 1) -> dict[str, NDArray[Any]]:
-        """The arrays for a snapshot, with this many of the last updates, which devices may lack."""
+        """The arrays for a snapshot, including this many of the newest updates.
+
+        The array "numbers" has the model's id, followed by `base` and `kept` of each update.
+        """
         arrays = {"model": self.model}
         numbers = [self.id]
-        for age, update in enumerate(self.updates[::-1][:updates]):
-            numbers += update.base, update.kept
-            for name in ModelUpdate._fields[2:]:
-                arrays[f"{name}{age or ''}"] = np.frombuffer(getattr(update, name), np.uint8)
-        return arrays | {"numbers": np.array(numbers, np.uint64)}
+        newest_first = self.updates[::-1]
+        for age, update in enumerate(newest_first[:updates]):
+            numbers += [update.base, update.kept]
+            for field in _BYTE_FIELDS:
+                arrays[_array_name(field, age)] = np.frombuffer(getattr(update, field), np.uint8)
+        arrays["numbers"] = np.array(numbers, np.uint64)
+        return arrays
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,33 +171,49 @@ class DownlinkStage:
     masked_by: Compressor | None  # the compressor whose shared mask confines each step
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
-        """The stage's state, None without `bits`; raises ConfigError if `saved` does not fit."""
+        """The stage's initial state; None without `bits`.
+
+        Args:
+            saved: The result of `SentModel.to_arrays` if a run is resumed, and otherwise empty.
+
+        Raises:
+            ConfigError: The saved model does not have the type and shape of `model`.
+        """
         if self.settings.bits is None:
             return None
         if not saved:
             return SentModel.first(model)
-        copy = saved.get("model")
-        if copy is None or (copy.dtype, copy.shape) != (model.dtype, model.shape):
+
+        saved_model = saved.get("model")
+        expected = (model.dtype, model.shape)
+        if saved_model is None or (saved_model.dtype, saved_model.shape) != expected:
             message = f"the saved copy of the devices' model is not {model.dtype} {model.shape}"
             raise ConfigError(message, code="mismatch")
-        (model_id, *numbers) = saved["numbers"].tolist()
-        updates = []
-        for age, (base, kept) in enumerate(zip(numbers[::2], numbers[1::2], strict=True)):
-            parts = (saved[f"{name}{age or ''}"].tobytes() for name in ModelUpdate._fields[2:])
-            updates.append(ModelUpdate(base, kept, *parts))
-        return SentModel(copy, model_id, tuple(updates[::-1]))
+
+        model_id, *numbers = saved["numbers"].tolist()
+        bases = numbers[::2]
+        kept_counts = numbers[1::2]
+        newest_first = []
+        for age, (base, kept) in enumerate(zip(bases, kept_counts, strict=True)):
+            data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}
+            newest_first.append(ModelUpdate(base, kept, **data))
+        return SentModel(saved_model, model_id, tuple(reversed(newest_first)))
 
     def broadcast(
         self, model: Vector, sent: SentModel | None, round: int
     ) -> tuple[Vector, int | None]:
         """The model at which devices compute, and a checksum if they should verify their copy."""
         if sent is not None:
-            return sent.model, model_checksum(sent.model) if round % _CHECKSUM_EVERY == 1 else None
+            is_due = round % _CHECKSUM_EVERY == 1
+            checksum = model_checksum(sent.model) if is_due else None
+            return sent.model, checksum
+
         dtype = self.settings.dtype
         if dtype is None or model.dtype == dtype:
             return model, None
         largest = float(np.finfo(dtype).max)
-        return model.clip(-largest, largest).astype(dtype).astype(model.dtype), None
+        rounded = model.clip(-largest, largest).astype(dtype)
+        return rounded.astype(model.dtype), None
 
     def advance(
         self, sent: SentModel | None, model: Vector, stepped: Stepped, round: int, mask_key: bytes
@@ -190,37 +221,55 @@ class DownlinkStage:
         """The stage's state after the server has stepped from `model` in this round."""
         if sent is None:
             return None
-        new = stepped.model
+        new_model = stepped.model
+        dimension = len(new_model)
         draws = Draws(partial(run_generator, self.seed, RandomStream.DOWNLINK, round))
+
+        # Choose the coordinates to send; None means all.
+        index_bytes = b""
+        sent_mask_key = b""
         if self.settings.keep is not None:
-            largest = TopK(self.settings.keep).compress(new - sent.model, draws)
-            kept = largest.indices
-            code = largest.index_bytes
-            mask_key = b""
+            largest = TopK(self.settings.keep).compress(new_model - sent.model, draws)
+            indices = largest.indices
+            index_bytes = largest.index_bytes
         elif self.masked_by is not None:
-            kept = mask_for(self.masked_by, len(new), mask_key)
-            code = b""
+            indices = mask_for(self.masked_by, dimension, mask_key)
+            sent_mask_key = mask_key
         else:
-            kept = self._sparse_change(model, stepped)
-            mask_key = b""
-            code = b"" if kept is None else encode_indices(kept, len(new))
-        if kept is None:
-            difference = np.subtract(new, sent.model, out=recycled(len(new), new.dtype))
+            indices = self._sparse_change(model, stepped)
+            if indices is not None:
+                index_bytes = encode_indices(indices, dimension)
+
+        if indices is None:
+            difference = recycled(dimension, new_model.dtype)
+            np.subtract(new_model, sent.model, out=difference)
         else:
-            difference = new[kept] - sent.model[kept]
+            difference = new_model[indices] - sent.model[indices]
         difference.clip(-_LARGEST, _LARGEST, out=difference)
-        change = self.settings.quantizer.compress(difference, draws)
-        return sent.after(Payload(change.values, change.value_bytes, kept, code), mask_key)
+
+        quantized = self.settings.quantizer.compress(difference, draws)
+        change = Payload(
+            quantized.values, quantized.value_bytes, indices=indices, index_bytes=index_bytes
+        )
+        return sent.after(change, sent_mask_key)
 
     def _sparse_change(self, model: Vector, stepped: Stepped) -> _Indices | None:
         """The coordinates that a step changed; None unless sending only these is shorter."""
-        changed = stepped.changed
-        is_changed = stepped.model != model if changed is None else np.ones(len(changed), bool)
-        count = int(np.count_nonzero(is_changed))
-        size = self.settings.quantizer.max_bytes
-        if not count or size(count) + max_index_bytes(len(model), count) >= size(len(model)):
-            return None
-        return np.flatnonzero(is_changed) if changed is None else changed
+        if stepped.changed is not None:
+            is_shorter = self._is_sparse_shorter(len(stepped.changed), len(model))
+            return stepped.changed if is_shorter else None
+
+        is_changed = stepped.model != model
+        is_shorter = self._is_sparse_shorter(int(np.count_nonzero(is_changed)), len(model))
+        return np.flatnonzero(is_changed) if is_shorter else None
+
+    def _is_sparse_shorter(self, count: int, dimension: int) -> bool:
+        """Return True if `count` values and their indices take fewer bytes than all values."""
+        if count == 0:
+            return False
+        quantizer = self.settings.quantizer
+        sparse_bytes = quantizer.max_bytes(count) + max_index_bytes(dimension, count)
+        return sparse_bytes < quantizer.max_bytes(dimension)
 
     def disclose_tasks(
         self, coding: Coding, tasks: _Indices, permutation: _Indices
@@ -249,11 +298,27 @@ def model_checksum(model: Vector) -> int:
     return zlib.crc32(_bytes_of(model))
 
 
+def _newest_within(updates: tuple[ModelUpdate, ...], max_bytes: int) -> tuple[ModelUpdate, ...]:
+    """Drop the oldest updates until the rest take at most `max_bytes` in a message."""
+    size = 0
+    for index in reversed(range(len(updates))):
+        size += updates[index].payload_bytes + _FRAMING_BYTES
+        if size > max_bytes:
+            return updates[index + 1 :]
+    return updates
+
+
+def _array_name(field: str, age: int) -> str:
+    """The name of an update's field in a snapshot. The newest update has age 0."""
+    return f"{field}{age}" if age else field
+
+
 def _bytes_of(model: Vector) -> memoryview:
     return np.ascontiguousarray(model, f"<f{model.itemsize}").data
 
 
 def _digest(*parts: bytes | memoryview) -> int:
+    """The first 64 bits of the SHA-256 of the concatenated parts."""
     digest = sha256()
     for part in parts:
         digest.update(part)

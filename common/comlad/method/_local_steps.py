@@ -18,9 +18,11 @@ from comlad.steps import Optimizer
 T = TypeVar("T")
 _Subsets = NDArray[np.intp]
 
-# The names, in a device's state, of the number of rounds that its optimizer has run, and of the
-# steps that a time budget has skipped in them, if any. Both have the shape (1,).
-TRAINED_ROUNDS, _SKIPPED_STEPS = COUNTERS = "trained_rounds", "skipped_steps"
+# Two entries of a device's state are counters of shape (1,): the rounds that its optimizer has
+# run, and the steps that a time budget has skipped. The latter is omitted while it is 0.
+TRAINED_ROUNDS = "trained_rounds"
+_SKIPPED_STEPS = "skipped_steps"
+COUNTERS = (TRAINED_ROUNDS, _SKIPPED_STEPS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,13 +47,18 @@ class Local(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        if (rate := self.learning_rate) is not None:
-            is_plain = self.optimizer is None
-            hint = "set the optimizer's learning_rate instead"
-            require(is_plain, "learning_rate", rate, "must not be set", hint, code="conflict")
-        if (budget := self.budget_s) is not None:
+        if self.learning_rate is not None:
+            require(
+                self.optimizer is None,
+                "learning_rate",
+                self.learning_rate,
+                "must not be set",
+                "set the optimizer's learning_rate instead",
+                code="conflict",
+            )
+        if self.budget_s is not None:
             requirement = "must not be set if steps is 1, because a device takes at least one step"
-            require(self.steps > 1, "budget_s", budget, requirement, code="conflict")
+            require(self.steps > 1, "budget_s", self.budget_s, requirement, code="conflict")
 
     @property
     def trains(self) -> bool:
@@ -62,7 +69,9 @@ class Local(Validated):
         """k, the number of steps that a device takes if each lasts this many seconds."""
         if self.budget_s is None or self.steps * step_seconds <= self.budget_s:
             return self.steps
-        return max(int(self.budget_s / step_seconds + 1e-9), 1)  # 0.3 / 0.1 is below 3
+        # The margin absorbs rounding errors: in floating point, 0.3 / 0.1 is below 3.
+        whole_steps = int(self.budget_s / step_seconds + 1e-9)
+        return max(whole_steps, 1)
 
     def load(self) -> None:
         """Import the optimizer's library now, so that the first round does not wait for it."""
@@ -114,12 +123,12 @@ class LocalTraining(Objective):
         def train(row: int) -> None:
             subset = subsets[[row]]
             update = updates[row]
-            own = None if samples is None else samples[row : row + 1]
+            minibatches = None if samples is None else samples[row : row + 1]
             if self._local.optimizer is None:
-                self.sum_gradients(model, subset, own, update, self._all_steps)
+                self.sum_gradients(model, subset, minibatches, total=update, steps=self._all_steps)
             else:
                 update[:] = model
-                self.optimize(update, subset, own, {})
+                self.optimize(update, subset, minibatches, state={})
                 np.subtract(model, update, out=update)
 
         map_rows(train, len(subsets), self.base.threads)
@@ -131,17 +140,18 @@ class LocalTraining(Objective):
     ) -> None:
         """Take plain SGD steps on a `subset` of shape (1,), and write the update into `total`."""
         assert self._local.learning_rate is not None  # set by `prepare`
-        local = model.copy()
+        local_model = model.copy()
         rate = self._local.learning_rate / self._weight(subset[0])
         for step in steps:
-            (gradient,) = self._gradients(local, subset, samples, step)
-            if step:
+            gradient = self._gradients(local_model, subset, samples, step)[0]
+            if step > 0:
                 total += gradient
             else:
                 total[:] = gradient
             gradient *= rate
-            local -= gradient
-            del gradient  # the next one can reuse its memory
+            local_model -= gradient
+            del gradient  # the next gradient can reuse its memory
+
         if len(steps) < self._local.steps:
             total *= self._local.steps / len(steps)
 
@@ -160,31 +170,44 @@ class LocalTraining(Objective):
         the `steps` (default: all K) uses the mean gradient of the device's d `subsets`.
         """
         optimizer = self._local.optimizer
-        is_new = TRAINED_ROUNDS not in state
         assert optimizer is not None
-        names = optimizer.moment_names
-        moments = [np.zeros_like(model) if is_new else np.array(state[name]) for name in names]
-        rounds = np.zeros(1, model.dtype) if is_new else state[TRAINED_ROUNDS]
-        count = self._local.steps
+        full_steps = self._local.steps
+
+        if TRAINED_ROUNDS in state:
+            moments = [np.array(state[name]) for name in optimizer.moment_names]
+            rounds = state[TRAINED_ROUNDS]
+        else:
+            moments = [np.zeros_like(model) for _ in optimizer.moment_names]
+            rounds = np.zeros(1, model.dtype)
         skipped = state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
-        # An audited device can forge both counters.
-        done = max(int(rounds[0].clip(0, 2**32)) * count - int(skipped[0].clip(0, 2**62)), 0)
+        steps_done = _steps_done(rounds, skipped, full_steps)
+
+        if steps is None:
+            steps = self._all_steps
+            start = model  # never read, because no step is skipped
+        else:
+            start = model.copy()
+
         weights = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
-        start, steps = (model, self._all_steps) if steps is None else (model.copy(), steps)
         for step in steps:
             gradients = self._gradients(model, subsets, samples, step)
             if (weights != 1).any():
                 gradients /= weights
             gradient = gradients[0] if len(gradients) == 1 else gradients.sum(axis=0)
-            optimizer.step(model, gradient, moments, done + step)
+            optimizer.step(model, gradient, moments, steps_done + step)
             del gradient, gradients  # the next gradient can reuse their memory
-        if len(steps) < count:
+
+        if len(steps) < full_steps:  # scale the change in the model by K / k
             model -= start
-            model *= count / len(steps)
+            model *= full_steps / len(steps)
             model += start
-        skipped = skipped + (count - len(steps))
-        new = {**dict(zip(names, moments, strict=True)), TRAINED_ROUNDS: rounds + 1}
-        return {**new, _SKIPPED_STEPS: skipped} if skipped.any() else new
+
+        new_state = dict(zip(optimizer.moment_names, moments, strict=True))
+        new_state[TRAINED_ROUNDS] = rounds + 1
+        skipped = skipped + (full_steps - len(steps))
+        if skipped.any():
+            new_state[_SKIPPED_STEPS] = skipped
+        return new_state
 
     def _gradients(
         self, model: Vector, subsets: _Subsets, samples: Samples | None, step: int
@@ -192,7 +215,8 @@ class LocalTraining(Objective):
         if samples is None:
             return self.base.gradients(model, subsets)
         sampled = cast("FiniteSumObjective", self.base)
-        return sampled.sampled_gradients(model, subsets, [each[step] for each in samples])
+        step_samples = [minibatches[step] for minibatches in samples]
+        return sampled.sampled_gradients(model, subsets, step_samples)
 
     def _weight(self, subset: int) -> float:
         """w_k; 1 for an empty subset, whose gradient is 0."""
@@ -202,13 +226,24 @@ class LocalTraining(Objective):
             return float(self._sizes[subset] / self._sizes.mean())
         # s_k is rounded. Recovering the integer N/s_k gives mean losses a weight of exactly 1.
         count = len(self._sizes)
-        return float(self._sizes[subset] / (np.rint(count / self._scales[subset]) / count))
+        total_samples = np.rint(count / self._scales[subset])
+        mean_size = total_samples / count
+        return float(self._sizes[subset] / mean_size)
+
+
+def _steps_done(rounds: Vector, skipped: Vector, steps_per_round: int) -> int:
+    """The number of steps that an optimizer has taken, according to its two counters."""
+    # The counters are clipped because an audited device can forge them.
+    round_count = int(rounds[0].clip(0, 2**32))
+    skipped_count = int(skipped[0].clip(0, 2**62))
+    return max(round_count * steps_per_round - skipped_count, 0)
 
 
 def map_rows(compute: Callable[[int], T], count: int, threads: int) -> list[T]:
     """Call `compute(row)` for each row below `count`, using at most `threads` threads."""
     if threads == 1 or count == 1:
-        return list(map(compute, range(count)))
+        return [compute(row) for row in range(count)]
+
     pool = ThreadPoolExecutor(threads)
     try:
         return list(pool.map(compute, range(count)))

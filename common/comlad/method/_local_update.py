@@ -64,7 +64,7 @@ class LocalUpdate:
 
     @property
     def rounding(self) -> float:
-        """The relative difference by which gradients of different hosts may be rounded."""
+        """A bound on the relative rounding error between the gradients of different hosts."""
         return rounding_bound(self.objective, self.minibatches.size)
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
@@ -74,22 +74,23 @@ class LocalUpdate:
 
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
             stage = self._with_buffers(batch.buffers)  # each device trains its own copy
-            (gradient,), (state,) = stage._updates(batch.select([row]), [states[row]])
+            gradients, optimizer_states = stage._updates(batch.select([row]), [states[row]])
+            gradient = gradients[0]
             gradient.buffers = stage.objective.trained_buffers()
-            return gradient, state
+            return gradient, optimizer_states[0]
 
-        updates, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
-        return list(updates), trained
+        results = map_rows(train, len(states), self.objective.threads)
+        updates, optimizer_states = zip(*results, strict=True)
+        return list(updates), optimizer_states
 
     def _with_buffers(self, buffers: Vector) -> Self:
         objective = self.objective.with_buffers(buffers)
         return self if objective is self.objective else replace(self, objective=objective)
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        model = batch.model
-        full_round = batch.full_round
-        rows = self._coded_gradients(batch, model)
-        return [LocalGradient(model, row, None, full_round) for row in rows], [{}] * len(rows)
+        rows = self._coded_gradients(batch, batch.model)
+        gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
+        return gradients, _no_states(len(rows))
 
     def declined(self, devices: Sequence[int]) -> set[int]:
         """The devices that have chosen to send no update in their latest round."""
@@ -98,22 +99,24 @@ class LocalUpdate:
     def outgoing(
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
-        """The payloads to send, given those that the devices' latest updates have become."""
+        """Adjust the compressed updates of these devices before they are sent."""
         return payloads
 
     def lazy(self) -> "LocalUpdate":
-        """An equivalent stage that computes only the coordinates that are read, if that pays."""
-        if (
+        """An equivalent stage that computes only the coordinates that are read, if it is faster."""
+        can_defer = (
             type(self) is LocalUpdate
             and self.objective.dimension >= _LARGE
             and self.minibatches.size is None
             and not len(self.objective.initial_buffers())
             and has_shortcut(type(self.objective), "gradients", "gradients_at")
             and has_shortcut(type(self.coding), "encode", "coordinate_wise")
-        ):
-            common = self.objective, self.coding, self.device_count
-            return _LazyGradients(*common, evaluator=self.evaluator)
-        return self
+        )
+        if not can_defer:
+            return self
+        return _LazyGradients(
+            self.objective, self.coding, self.device_count, evaluator=self.evaluator
+        )
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         """The coded gradient of each device at a model, shape (M, width)."""
@@ -134,18 +137,21 @@ class GradientPairs(LocalUpdate):
     """Also computes the gradient of the same samples at the previous model (variance reduction)."""
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        gradients, _ = result = super()._updates(batch, states)
-        previous = self._with_buffers(batch.buffers)  # an old model must not train the buffers
+        gradients, optimizer_states = super()._updates(batch, states)
+        stage = self._with_buffers(batch.buffers)  # an old model must not train the buffers
+
         rows_by_model = defaultdict(list)  # devices with the same last model are computed together
         for row, state in enumerate(states):
             if LAST_MODEL in state and not batch.full_round:
                 rows_by_model[id(state[LAST_MODEL])].append(row)
+
         for rows in rows_by_model.values():
             part = batch if len(rows) == len(states) else batch.select(rows)
-            vectors = previous._coded_gradients(part, states[rows[0]][LAST_MODEL])
+            last_model = states[rows[0]][LAST_MODEL]
+            vectors = stage._coded_gradients(part, last_model)
             for row, vector in zip(rows, vectors, strict=True):
                 gradients[row].at_last_model = vector
-        return result
+        return gradients, optimizer_states
 
 
 class PseudoGradients(LocalUpdate):
@@ -156,16 +162,21 @@ class PseudoGradients(LocalUpdate):
         return LocalTraining(self.objective, self.settings)
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
-        if (steps := batch.steps) is None:
+        steps = batch.steps
+        if steps is None:
             return super()._coded_gradients(batch, model)
+
         # Devices may take different numbers of steps, so they cannot share the update of a subset.
         totals = np.empty((*batch.subsets.shape, len(model)), self.objective.dtype)
 
         def train(row: int) -> None:
             samples = batch.samples_of(row)
             for i, total in enumerate(totals[row]):
-                task = batch.subsets[row, [i]], samples and samples[i : i + 1]
-                self.update_objective.sum_gradients(model, *task, total, steps[row])
+                subset = batch.subsets[row, [i]]
+                minibatches = None if samples is None else samples[i : i + 1]
+                self.update_objective.sum_gradients(
+                    model, subset, minibatches, total=total, steps=steps[row]
+                )
 
         map_rows(train, len(steps), self.objective.threads)
         rows = np.arange(batch.subsets.size).reshape(batch.subsets.shape)
@@ -184,18 +195,24 @@ class ModelChanges(PseudoGradients):
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
-            own = self.estimator.start_model(batch.model, states[row])
-            task = batch.subsets[row], batch.samples_of(row)
-            steps = None if batch.steps is None else batch.steps[row]
-            state = self.update_objective.optimize(own, *task, states[row], steps)
-            return LocalGradient(batch.model, np.subtract(batch.model, own, out=own)), state
+            local_model = self.estimator.start_model(batch.model, states[row])
+            optimizer_state = self.update_objective.optimize(
+                local_model,
+                subsets=batch.subsets[row],
+                samples=batch.samples_of(row),
+                state=states[row],
+                steps=None if batch.steps is None else batch.steps[row],
+            )
+            change = np.subtract(batch.model, local_model, out=local_model)
+            return LocalGradient(batch.model, change), optimizer_state
 
-        updates, trained = zip(*map_rows(train, len(states), self.objective.threads), strict=True)
-        return list(updates), trained
+        results = map_rows(train, len(states), self.objective.threads)
+        updates, optimizer_states = zip(*results, strict=True)
+        return list(updates), optimizer_states
 
 
 class ScriptResult(NamedTuple):
-    """A script's answer to a round."""
+    """The result of one round of a training script."""
 
     metrics: Mapping[str, float]  # of the model that it received
     samples: int = 0  # the size of its training set; 0 if updates are not weighted
@@ -239,16 +256,21 @@ class ScriptUpdate(LocalUpdate):
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         scripts = [self.scripts[device] for device in batch.subsets[:, 0].tolist()]
+
+        # Start all scripts before waiting for any, so that they train concurrently.
         updates = []
-        for script, state in zip(scripts, states, strict=True):  # they train at the same time
+        for script, state in zip(scripts, states, strict=True):
             start = self.estimator.start_model(batch.model, state)
             script.start(batch.round, batch.plan_id, start, batch.buffers)
-            updates.append(LocalGradient(batch.model, np.subtract(batch.model, start, out=start)))
+            offset = np.subtract(batch.model, start, out=start)
+            updates.append(LocalGradient(batch.model, offset))
+
         for script, update in zip(scripts, updates, strict=True):
-            if (result := script.result()).change is not None:
+            result = script.result()
+            if result.change is not None:
                 update.gradient += result.change
                 update.buffers = result.buffers
-        return updates, [{}] * len(updates)
+        return updates, _no_states(len(updates))
 
     def declined(self, devices: Sequence[int]) -> set[int]:
         return {device for device in devices if self.scripts[device].result().change is None}
@@ -257,7 +279,15 @@ class ScriptUpdate(LocalUpdate):
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
         """Drop the payloads of skipped rounds, and append the sample counts, if there are any."""
-        return [*map(_outgoing, (self.scripts[i].result() for i in devices), payloads)]
+        return [
+            _outgoing(self.scripts[device].result(), payload)
+            for device, payload in zip(devices, payloads, strict=False)
+        ]
+
+
+def _no_states(count: int) -> Sequence[StateVectors]:
+    """The optimizer states of this many devices that have no optimizer."""
+    return [{}] * count
 
 
 def _outgoing(result: ScriptResult, payload: Payload | None) -> Payload | None:
@@ -274,8 +304,12 @@ class _LazyGradients(LocalUpdate):
         devices, load = batch.subsets.shape
         if devices > 1 and load > 1:  # devices that share subsets reuse whole gradients
             return super().__call__(batch, states)
-        vectors = (cast("Vector", _LazyVector(self, batch, row)) for row in range(devices))
-        return [LocalGradient(batch.model, vector) for vector in vectors], [{}] * devices
+
+        gradients = []
+        for row in range(devices):
+            vector = cast("Vector", _LazyVector(self, batch, row))
+            gradients.append(LocalGradient(batch.model, vector))
+        return gradients, _no_states(devices)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -300,7 +334,7 @@ class _LazyVector:
         subsets = self.batch.subsets[self.row]
         objective = cast("PartialObjective", stage.objective)
         gradients = objective.gradients_at(self.batch.model, subsets, indices)
-        rows = np.arange(len(subsets))[None]
+        rows = np.arange(len(subsets))[np.newaxis]
         task = self.batch.tasks[[self.row]]
         values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
         return values if self.factor == 1 else self.factor * values

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +42,7 @@ class StateLayout(NamedTuple):
 
     @property
     def has_optimizer(self) -> bool:
+        """True if devices run a local optimizer, whose moments are part of their state."""
         return self.optimizer is not None
 
     @property
@@ -51,6 +53,7 @@ class StateLayout(NamedTuple):
 
     @property
     def on_devices(self) -> bool:
+        """True if devices keep any state between rounds."""
         return self.has_optimizer or self.estimator.state_size.device > 0
 
     @property
@@ -108,7 +111,8 @@ class DeviceMethod:
     @property
     def rounding(self) -> float:
         """The relative rounding error of a received vector, including that of its encoding."""
-        return self.local.rounding + float(np.finfo(uncompressed(self.compressor).dtype or "d").eps)
+        sent_dtype = uncompressed(self.compressor).dtype or "float64"
+        return self.local.rounding + float(np.finfo(sent_dtype).eps)
 
     @cached_property
     def state(self) -> StateLayout:
@@ -117,18 +121,22 @@ class DeviceMethod:
     @cached_property
     def possible_compressors(self) -> tuple[Compressor, ...]:
         """The configured compressor, and `uncompressed` if the estimator ever bypasses it."""
-        flags = False, True
-        if any(self.estimator.sends_uncompressed(full, first) for full in flags for first in flags):
-            return self.compressor, uncompressed(self.compressor)
+        for full_round, is_first in product((False, True), repeat=2):
+            if self.estimator.sends_uncompressed(full_round, is_first):
+                return self.compressor, uncompressed(self.compressor)
         return (self.compressor,)
 
     def compressors(self, full_round: bool, is_first: Iterable[bool]) -> list[Compressor]:
         """The compressor of each device in a round, given whether this is its first reply."""
-        later, first = (
-            self.possible_compressors[self.estimator.sends_uncompressed(full_round, flag)]
-            for flag in (False, True)
-        )
-        return [first if flag else later for flag in is_first]
+        for_later_reply = self._compressor_for(full_round, is_first=False)
+        for_first_reply = self._compressor_for(full_round, is_first=True)
+        return [for_first_reply if first else for_later_reply for first in is_first]
+
+    def _compressor_for(self, full_round: bool, is_first: bool) -> Compressor:
+        # Return the cached objects, because callers group devices by the compressor's identity.
+        if self.estimator.sends_uncompressed(full_round, is_first):
+            return self.possible_compressors[1]
+        return self.compressor
 
 
 @dataclass(frozen=True, eq=False)
@@ -150,24 +158,34 @@ class Method(DeviceMethod):
     @cached_property
     def max_payload_bytes(self) -> int:
         """The size of the largest payload that a device may send in any round."""
-        sizes = (each.max_bytes(self.width) for each in self.possible_compressors)
+        sizes = [compressor.max_bytes(self.width) for compressor in self.possible_compressors]
         return max(sizes) + self.extra_bytes
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the key of a shared mask, and those of per-device masks; each is empty if unused."""
         scope = mask_scope(self.compressor)
-        first = chain_stages(self.compressor)[0]
         if scope == "device":
             return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
         if scope == "none":
             return b"", ()
-        key = rng.bytes(MASK_KEY_BYTES)  # always drawn, so that later draws do not shift
-        return first.mask_key(self.seed, round) if isinstance(first, RoundRobin) else key, ()
+
+        shared_key = rng.bytes(MASK_KEY_BYTES)  # always drawn, so that later draws do not shift
+        first_stage = chain_stages(self.compressor)[0]
+        if isinstance(first_stage, RoundRobin):
+            shared_key = first_stage.mask_key(self.seed, round)
+        return shared_key, ()
 
     def draw_full_round(self, rng: Generator, has_replies: bool) -> bool:
-        """Decide whether devices use all their samples, as variance reduction requires at times."""
-        chance = self.estimator.full_round_probability
-        return chance > 0 and (not has_replies or bool(rng.random() < chance))
+        """Decide whether devices use all their samples in this round, for variance reduction.
+
+        If the estimator has full rounds, every round is full until a reply has been accepted.
+        """
+        probability = self.estimator.full_round_probability
+        if probability <= 0:
+            return False
+        if not has_replies:
+            return True
+        return bool(rng.random() < probability)
 
 
 def device_method(
@@ -180,29 +198,46 @@ def device_method(
     estimator: Estimator,
     compressor: Compressor,
 ) -> DeviceMethod:
-    """Select the stages that run on a device."""
-    by_subset = isinstance(coding, DecodableCoding)
-    minibatches = Minibatches(batch_size, local.steps if local.trains else None, by_subset)
-    common = objective, coding, device_count
+    """Select the stages that run on a device; `batch_size` is None to use all samples."""
+    minibatches = Minibatches(
+        size=batch_size,
+        steps=local.steps if local.trains else None,
+        by_subset=isinstance(coding, DecodableCoding),
+    )
+
     stage: LocalUpdate
     if isinstance(objective, ExternalObjective):
         scripts = Scripts()
-        stage = ScriptUpdate(*common, estimator=estimator, scripts=scripts, evaluator=scripts)
+        stage = ScriptUpdate(
+            objective, coding, device_count, estimator=estimator, scripts=scripts, evaluator=scripts
+        )
     elif local.optimizer is not None:
-        stage = ModelChanges(*common, minibatches, local, estimator=estimator)
+        stage = ModelChanges(
+            objective,
+            coding,
+            device_count,
+            minibatches=minibatches,
+            settings=local,
+            estimator=estimator,
+        )
     elif local.trains:
-        stage = PseudoGradients(*common, minibatches, local)
+        stage = PseudoGradients(
+            objective, coding, device_count, minibatches=minibatches, settings=local
+        )
+    elif estimator.uses_last_model:
+        stage = GradientPairs(objective, coding, device_count, minibatches=minibatches)
     else:
-        stage = (GradientPairs if estimator.uses_last_model else LocalUpdate)(*common, minibatches)
+        stage = LocalUpdate(objective, coding, device_count, minibatches=minibatches)
     return DeviceMethod(stage, estimator, compressor)
 
 
 def uncompressed(compressor: Compressor) -> Identity:
     """The identity compressor with the float precision of the given compressor."""
-    double = any(getattr(stage, "dtype", None) == "float64" for stage in chain_stages(compressor))
-    return Identity("float64" if double else "float32")
+    dtypes = [getattr(stage, "dtype", None) for stage in chain_stages(compressor)]
+    return Identity("float64" if "float64" in dtypes else "float32")
 
 
 def split_keys(data: bytes) -> tuple[bytes, ...]:
+    """Split concatenated mask keys into keys of `MASK_KEY_BYTES` bytes."""
     starts = range(0, len(data), MASK_KEY_BYTES)
     return tuple(data[start : start + MASK_KEY_BYTES] for start in starts)

@@ -12,6 +12,9 @@ from comlad.method._aggregator import Skipped
 from comlad.process.memory import patched
 from comlad.steps import Adam, Sgd, Step, StepState, blocks
 
+# A smaller sum of float32 squares may have lost terms to underflow.
+_MIN_EXACT_SQUARE = 1e-25
+
 
 class Stepped(NamedTuple):
     """x_{t+1} and the optimizer's new state."""
@@ -51,31 +54,39 @@ class ServerOptimizer:
         step = self.step
         old = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
-        may_overwrite |= rounded is not aggregate
-        if may_overwrite and (type(step) is Sgd or type(step) is Adam):
-            new, state = step(old, rounded, round, state, out=rounded)
+        is_copy = rounded is not aggregate
+        if (may_overwrite or is_copy) and (type(step) is Sgd or type(step) is Adam):
+            new, new_state = step(old, rounded, round, state, out=rounded)
         else:
-            new, state = step(old, rounded, round, state)
+            new, new_state = step(old, rounded, round, state)
             new = new.astype(model.dtype, copy=False)
+
         norm = _distance(old, new)
-        # A finite norm implies a finite model.
-        if not all(map(is_finite, state.values() if isfinite(norm) else [new, *state.values()])):
+        is_model_finite = isfinite(norm) or is_finite(new)  # a finite norm saves a pass
+        if not is_model_finite or not all(is_finite(array) for array in new_state.values()):
             return Skipped("the new model or the server optimizer's state would not be finite")
+
         if columns is None:
-            return Stepped(new, state, norm, None)
-        return Stepped(patched(model, columns, new), state, norm, columns[new != old])
+            return Stepped(new, new_state, norm, changed=None)
+        new_model = patched(model, columns, new)
+        return Stepped(new_model, new_state, norm, changed=columns[new != old])
 
 
 def is_finite(array: Vector) -> bool:
-    # A finite sum of squares settles it quickly, but the sum may overflow.
+    """Return True if an array contains neither infinity nor NaN."""
+    # A finite sum of squares proves this quickly. An infinite sum may be only an overflow.
     return isfinite(np.vdot(array, array)) or bool(np.isfinite(array).all())
 
 
 def _distance(model: Vector, new_model: Vector) -> float:
+    """‖new_model − model‖₂, computed in blocks to avoid a temporary array of the model's size."""
     total = 0.0
     for block in blocks(len(model)):
         change = new_model[block] - model[block]
-        square = float(change @ change if len(change) < len(model) else np.square(change).sum())
-        # Squares of float32 values may underflow or overflow.
-        total += square if 1e-25 < square < inf else np.square(change, dtype=np.float64).sum()
+        is_whole_model = len(change) == len(model)
+        square = float(np.square(change).sum() if is_whole_model else change @ change)
+        if _MIN_EXACT_SQUARE < square < inf:
+            total += square
+        else:  # float32 squares may have underflowed or overflowed
+            total += np.square(change, dtype=np.float64).sum()
     return sqrt(total)

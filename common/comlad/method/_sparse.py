@@ -28,26 +28,38 @@ def aggregate_blocks(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
 ) -> Iterator[tuple[int, NDArray[np.float64]]]:
     """Yield the first coordinate and the aggregate of each block."""
-    sent = sum(len(vector.indices) for vector in vectors)
-    count = 1 + max(sent // _BLOCK, dimension // _WIDTH)
-    bounds = np.linspace(0, dimension, count + 1).astype(int).tolist()
-    cuts = [(vector, np.searchsorted(vector.indices, bounds)) for vector in vectors]
-    previous = context.previous
+    value_count = sum(len(vector.indices) for vector in vectors)
+    block_count = 1 + max(value_count // _BLOCK, dimension // _WIDTH)
+    bounds = np.linspace(0, dimension, block_count + 1).astype(int).tolist()
+    # For each vector, the positions of the block boundaries in its indices.
+    all_offsets = [np.searchsorted(vector.indices, bounds) for vector in vectors]
     n = context.count(vectors)
+
     for block, (start, end) in enumerate(pairwise(bounds)):
-        indices = [vector.indices[cut[block] : cut[block + 1]] for vector, cut in cuts]
-        values = [vector.values[cut[block] : cut[block + 1]] for vector, cut in cuts]
-        part = replace(context, previous=None if previous is None else previous[start:end])
-        if context.weights is not None:
-            part = replace(part, weights=context.weights.repeat([*map(len, values)]))
+        indices = []
+        values = []
+        for vector, offsets in zip(vectors, all_offsets, strict=True):
+            in_block = slice(offsets[block], offsets[block + 1])
+            indices.append(vector.indices[in_block])
+            values.append(vector.values[in_block])
+
+        previous = None if context.previous is None else context.previous[start:end]
+        weights = context.weights
+        if weights is not None:  # one weight per value
+            weights = weights.repeat([len(part) for part in values])
+        block_context = replace(context, previous=previous, weights=weights)
+
         columns = np.concatenate(indices, dtype=np.int64) - start
-        numbers = np.concatenate(values, dtype=np.float64)
-        yield start, rule.aggregate_sparse(columns, numbers, n, end - start, part)
+        block_values = np.concatenate(values, dtype=np.float64)
+        yield start, rule.aggregate_sparse(columns, block_values, n, end - start, block_context)
 
 
 def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
-    """Return True if the aggregate is long and sparse enough for `nonzero` to pay."""
-    return dimension >= _WIDTH and sum(len(each.indices) for each in vectors) <= dimension / 8
+    """Return True if the aggregate is so long and sparse that `nonzero` saves time."""
+    if dimension < _WIDTH:
+        return False
+    value_count = sum(len(vector.indices) for vector in vectors)
+    return value_count <= dimension / 8
 
 
 def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
@@ -70,16 +82,27 @@ def distances(
     indices, so a distance is accurate to about 1e-8 ‖g‖. With `columns`, g is sparse too.
     """
     parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
-    whole = sum(float(part @ part) for part in parts)
-    squares = []
+    squared_norm = sum(float(part @ part) for part in parts)
+
+    squared_distances = []
     for indices, values in vectors:
-        if columns is None:
-            there = aggregate[indices].astype(np.float64, copy=False)
-        else:
-            there = np.zeros(len(indices))
-            _, own, others = np.intersect1d(indices, columns, True, return_indices=True)
-            there[own] = aggregate[others]
-        rest = max(whole - float(there @ there), 0.0)
-        there -= values
-        squares.append(rest + there @ there)
-    return list(np.sqrt(squares).tolist())
+        at_indices = _values_at(indices, aggregate, columns)
+        square_elsewhere = max(squared_norm - float(at_indices @ at_indices), 0.0)
+        difference = np.subtract(at_indices, values, out=at_indices)
+        squared_distances.append(square_elsewhere + difference @ difference)
+    return list(np.sqrt(squared_distances).tolist())
+
+
+def _values_at(
+    indices: NDArray[Any], aggregate: NDArray[Any], columns: NDArray[Any] | None
+) -> NDArray[np.float64]:
+    """A copy of the aggregate's values at these coordinates."""
+    if columns is None:
+        return np.asarray(aggregate[indices], np.float64)
+
+    _, in_indices, in_columns = np.intersect1d(
+        indices, columns, assume_unique=True, return_indices=True
+    )
+    values = np.zeros(len(indices))
+    values[in_indices] = aggregate[in_columns]
+    return values

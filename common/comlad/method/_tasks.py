@@ -73,12 +73,20 @@ class TaskBatch:
 
     def select(self, rows: Sequence[int]) -> "TaskBatch":
         """The batch of the devices in these rows."""
-        samples = self.samples and [each for row in rows for each in self.samples_of(row) or ()]
-        keys = [self.keys[i] for i in rows]
-        tasks = self.tasks[rows]
-        subsets = self.subsets[rows]
-        steps = self.steps and [self.steps[i] for i in rows]
-        return replace(self, keys=keys, tasks=tasks, subsets=subsets, samples=samples, steps=steps)
+        samples: list[NDArray[np.intp]] | None = None
+        if self.samples is not None:
+            samples = []
+            for row in rows:
+                samples.extend(self.samples_of(row) or ())
+        steps = [self.steps[row] for row in rows] if self.steps else self.steps
+        return replace(
+            self,
+            keys=[self.keys[row] for row in rows],
+            tasks=self.tasks[rows],
+            subsets=self.subsets[rows],
+            samples=samples,
+            steps=steps,
+        )
 
 
 class Minibatches(NamedTuple):
@@ -93,21 +101,29 @@ class Minibatches(NamedTuple):
         """The same tasks with their minibatches."""
         if self.size is None or batch.full_round:
             return batch
+
         keys = batch.keys
         subsets = batch.subsets
-        if self.by_subset:
+        if self.by_subset:  # derive the random key from the subset instead of the device
             subsets = subsets.reshape(-1, 1)
             keys = [np.array([batch.plan_id, k], "<u8").tobytes() for k in subsets.flat]
+
         samples: list[NDArray[np.intp]] = []
         all_sizes = cast("FiniteSumObjective", objective).sizes[subsets].tolist()
         for key, sizes in zip(keys, all_sizes, strict=True):
             rng = device_generator(key, Purpose.SAMPLING, batch.round)
-            steps = [[_draw(rng, n, self.size) for n in sizes] for _ in range(self.steps or 1)]
-            samples += map(np.stack, zip(*steps, strict=True)) if self.steps else steps[0]
+            by_step = []
+            for _ in range(self.steps or 1):
+                by_step.append([_draw(rng, count, self.size) for count in sizes])
+            if self.steps:
+                samples.extend(np.stack(of_subset) for of_subset in zip(*by_step, strict=True))
+            else:
+                samples.extend(by_step[0])
         return replace(batch, samples=samples)
 
 
 def _draw(rng: Generator, count: int, size: int) -> NDArray[np.intp]:
+    """Draw `size` of `count` positions without replacement, or all if there are too few."""
     if size >= count:
         return np.arange(count)
     if size == 1:  # draws the same number as `choice`, much faster

@@ -121,7 +121,7 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
     exact, close = run()
     monkeypatch.setattr("comlad.method._sparse._WIDTH", 500)
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.delattr("comlad.method.RoundAggregator._empty")
+    monkeypatch.delattr("comlad.method.RoundAggregator._empty_aggregate")
 
     assert [*run()] == [exact, pytest.approx(close)]
 

@@ -157,9 +157,9 @@ class TestAttacks:
         calls = list[object]()
         train = LocalTraining.optimize
 
-        def counted(*arguments: Any) -> Any:
+        def counted(*arguments: Any, **keywords: Any) -> Any:
             calls.append(arguments)
-            return train(*arguments)
+            return train(*arguments, **keywords)
 
         monkeypatch.setattr(LocalTraining, "optimize", counted)
         messages(attacked(coordinates, kind))
