@@ -17,11 +17,13 @@ PACKET_BYTES = 1500  # the MTU, and the size of a delivery opportunity in a trac
 _HEADER_BYTES = 52  # IPv4 and TCP with timestamps
 _UNITS = {"kbit": 10**3, "mbit": 10**6, "gbit": 10**9}
 _MAX_OUTAGES = 10**6  # during a single transfer
+_MAX_TIMESTAMP_DIGITS = 12
 
 
 def packet_bytes(size: int) -> int:
     """The bytes of the IP packets that carry `size` bytes of a TCP stream."""
-    return size + _HEADER_BYTES * math.ceil(size / (PACKET_BYTES - _HEADER_BYTES))
+    packets = math.ceil(size / (PACKET_BYTES - _HEADER_BYTES))
+    return size + _HEADER_BYTES * packets
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,15 +38,18 @@ class Rate:
         if text == "unlimited":
             return cls()
         if match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(kbit|mbit|gbit)", text):
-            bits = round(float(match[1]) * _UNITS[match[2]])
-            if 10**3 <= bits <= 10**11:
-                return cls(bits / 8)
+            number, unit = match.groups()
+            bits_per_s = round(float(number) * _UNITS[unit])
+            if _UNITS["kbit"] <= bits_per_s <= 100 * _UNITS["gbit"]:
+                return cls(bits_per_s / 8)
         raise invalid(key, text, 'must be a rate from "1kbit" to "100gbit", or "unlimited"')
 
     def between(self, start: float, end: float) -> float:
+        """The bytes that can be sent between two times."""
         return (end - start) * self.bytes_per_s
 
     def finish(self, start: float, size: float) -> float:
+        """The time at which a transfer of `size` bytes ends."""
         return start + size / self.bytes_per_s
 
 
@@ -69,15 +74,22 @@ class Trace:
             return ConfigError(message, code="unreadable")
 
         times: list[int] = []
-        for number, line in enumerate(read_file(path).rstrip().splitlines(), 1):
-            if not (text := line.strip()).isdigit() or len(text) > 12:
-                raise malformed(f"line {number} is {text[:20].decode(errors='replace')!r}")
-            if times and int(text) < times[-1]:
-                raise malformed(f"line {number} goes back from {times[-1]} to {int(text)}")
-            times.append(int(text))
-        if not times or not times[-1]:
+        lines = read_file(path).rstrip().splitlines()
+        for number, line in enumerate(lines, start=1):
+            text = line.strip()
+            if not text.isdigit() or len(text) > _MAX_TIMESTAMP_DIGITS:
+                excerpt = text[:20].decode(errors="replace")
+                raise malformed(f"line {number} is {excerpt!r}")
+            time = int(text)
+            if times and time < times[-1]:
+                raise malformed(f"line {number} goes back from {times[-1]} to {time}")
+            times.append(time)
+        if not times or times[-1] == 0:
             raise malformed("it has no time after 0")
-        return cls(tuple(sorted(time % times[-1] for time in times)), times[-1])
+
+        period_ms = times[-1]
+        slots = sorted(time % period_ms for time in times)
+        return cls(tuple(slots), period_ms)
 
     @property
     def bytes_per_s(self) -> float:
@@ -85,23 +97,32 @@ class Trace:
         return 1000 * PACKET_BYTES * len(self.slots) / self.period_ms
 
     def between(self, start: float, end: float) -> float:
+        """The bytes that can be sent between two times."""
         return PACKET_BYTES * (self._packets_before(end) - self._packets_before(start))
 
     def finish(self, start: float, size: float) -> float:
+        """The time at which a transfer of `size` bytes ends."""
         # Without the margin, a rounding error could push the last byte past a gap of seconds.
         packets = self._packets_before(start) + size / PACKET_BYTES - 1e-6
-        loops, rest = divmod(packets, len(self.slots))
-        slot = self.slots[min(int(rest), len(self.slots) - 1)]
-        first = bisect_left(self.slots, slot)
-        end = bisect_right(self.slots, slot)
-        return max(start, (loops * self.period_ms + slot + (rest - first) / (end - first)) / 1000)
+        periods, position = divmod(packets, len(self.slots))
+        slot_ms = self.slots[min(int(position), len(self.slots) - 1)]
+
+        # The opportunities from `first` to `end` are spread evenly over this millisecond.
+        first = bisect_left(self.slots, slot_ms)
+        end = bisect_right(self.slots, slot_ms)
+        fraction = (position - first) / (end - first)
+        finish_ms = periods * self.period_ms + slot_ms + fraction
+        return max(start, finish_ms / 1000)
 
     def _packets_before(self, time: float) -> float:
+        """The fractional number of delivery opportunities before a time."""
+        periods, offset_ms = divmod(1000 * time, self.period_ms)
+
         # Spreading each opportunity over its millisecond lets small packets share it.
-        loops, rest = divmod(1000 * time, self.period_ms)
-        first = bisect_left(self.slots, int(rest))
-        end = bisect_right(self.slots, int(rest))
-        return loops * len(self.slots) + first + (end - first) * (rest % 1)
+        first = bisect_left(self.slots, int(offset_ms))
+        end = bisect_right(self.slots, int(offset_ms))
+        fraction = offset_ms % 1
+        return periods * len(self.slots) + first + (end - first) * fraction
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +149,8 @@ class Outage:
         """The start and end of the first outage that ends after `time`; infinite if none does."""
         start = self.from_s
         if self.every_s is not None and time > start:
-            start += (time - start) // self.every_s * self.every_s
+            repetitions = (time - start) // self.every_s
+            start += repetitions * self.every_s
         if start + self.for_s <= time + 1e-9:  # the margin absorbs rounding errors
             start += self.every_s or math.inf
         return start, start + self.for_s
@@ -152,26 +174,35 @@ class Channel:
         """
         if not self.outages:
             return self.capacity.finish(start, size)
+
         for _ in range(_MAX_OUTAGES):
-            fails, returns = min(outage.next(start) for outage in self.outages)
-            if start < fails:
-                if (end := self.capacity.finish(start, size)) <= fails:
+            outage_start, outage_end = min(outage.next(start) for outage in self.outages)
+            if start < outage_start:
+                end = self.capacity.finish(start, size)
+                if end <= outage_start:
                     return end
-                size -= self.capacity.between(start, fails)
-            start = returns
+                size -= self.capacity.between(start, outage_start)
+            start = outage_end
         return math.inf
 
     def carried(self, start: float, end: float) -> float:
         """The bytes that the link can send between two times."""
         size = 0.0
         while start < end:
-            fails, returns = min((each.next(start) for each in self.outages), default=(end, end))
-            size += self.capacity.between(start, min(max(fails, start), end))
-            start = returns
+            upcoming = [outage.next(start) for outage in self.outages]
+            outage_start, outage_end = min(upcoming, default=(end, end))
+            works_until = min(max(outage_start, start), end)
+            size += self.capacity.between(start, works_until)
+            start = outage_end
         return size
 
     def is_down(self, time: float) -> bool:
-        return any(outage.next(time)[0] <= time for outage in self.outages)
+        """Return True if an outage is in progress at this time."""
+        for outage in self.outages:
+            outage_start, _ = outage.next(time)
+            if outage_start <= time:
+                return True
+        return False
 
 
 @dataclass(frozen=True, slots=True)

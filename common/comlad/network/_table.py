@@ -27,8 +27,8 @@ from comlad.rng import RandomStream, run_generator
 T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
-_Milliseconds = Annotated[float, lambda x: 0 <= x <= 60_000, "must be between 0 and 60,000"]
-_Spread = Annotated[float, lambda x: 0 <= x <= 5, "must be between 0 and 5"]
+_Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
+_Spread = Annotated[float, lambda spread: 0 <= spread <= 5, "must be between 0 and 5"]
 
 
 class Profile(NamedTuple):
@@ -108,21 +108,27 @@ class _LinkKeys(Validated):
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
         is_known = self.profile is None or self.profile in PROFILES
-        names = f"must be one of {', '.join(PROFILES)}"
-        require(is_known, "profile", self.profile, names, code="unknown-name")
-        _check_link(self.outages, uplink=self.uplink, downlink=self.downlink)
+        requirement = f"must be one of {', '.join(PROFILES)}"
+        require(is_known, "profile", self.profile, requirement, code="unknown-name")
+
+        _check_rates(uplink=self.uplink, downlink=self.downlink)
+        _check_outages("outages", self.outages)
         is_fraction = 0 <= (self.loss or 0) < 1
         require(is_fraction, "loss", self.loss, "must be at least 0 and below 1", "1% is 0.01")
-        _check_link(self.absences, "absences")
+        _check_outages("absences", self.absences)
+
         times = self.compute_s if isinstance(self.compute_s, tuple) else [self.compute_s or 0]
-        is_valid = all(0 <= each <= 10**6 for each in times)
+        is_valid = all(0 <= seconds <= 10**6 for seconds in times)
         require(is_valid, "compute_s", self.compute_s, "must be between 0 and 1,000,000")
 
-    def given(self) -> dict[str, Any]:
+    def explicit_keys(self) -> dict[str, Any]:
         """The keys that this table sets, directly or through its profile."""
         keys = PROFILES[self.profile]._asdict() if self.profile else {}
-        names = (each.name for each in fields(_LinkKeys))
-        return keys | {key: value for key in names if (value := getattr(self, key)) is not None}
+        for key in fields(_LinkKeys):
+            value = getattr(self, key.name)
+            if value is not None:
+                keys[key.name] = value
+        return keys
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,8 +142,12 @@ class _Group(_LinkKeys):
     devices: str | int | tuple[int, ...]
 
     def ids(self) -> tuple[int, ...]:
-        ids = self.devices
-        return parse_ids("devices", ",".join(map(str, ids)) if isinstance(ids, tuple) else str(ids))
+        """The IDs of the group's devices; raises ConfigError if they are malformed."""
+        if isinstance(self.devices, tuple):
+            text = ",".join(str(device) for device in self.devices)
+        else:
+            text = str(self.devices)
+        return parse_ids("devices", text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +165,8 @@ class _ServerKeys:
     outages: tuple[Outage, ...] | None = None
 
     def __post_init__(self) -> None:
-        _check_link(self.outages, egress=self.egress, ingress=self.ingress)
+        _check_rates(egress=self.egress, ingress=self.ingress)
+        _check_outages("outages", self.outages)
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "_ServerKeys":
@@ -190,21 +201,28 @@ class Network(_LinkKeys):
     @classmethod
     def from_table(cls, table: Mapping[str, Any], directory: PurePath | None = None) -> "Network":
         """Read the table, but not yet its traces, whose paths are relative to `directory`."""
-        own = {key: value for key, value in table.items() if key != "groups"}
-        tables = table.get("groups", {})
-        if not isinstance(tables, Mapping) or not all(isinstance(x, dict) for x in tables.values()):
+        group_tables = table.get("groups", {})
+        are_tables = isinstance(group_tables, Mapping) and all(
+            isinstance(group, dict) for group in group_tables.values()
+        )
+        if not are_tables:
             requirement = "must contain named tables, such as [network.groups.phones]"
-            raise invalid("groups", tables, requirement, code="wrong-type")
+            raise invalid("groups", group_tables, requirement, code="wrong-type")
+
         groups = {}
-        for name, group in tables.items():
+        for name, group in group_tables.items():
             with error_context(f"groups.{name}"):
                 groups[name] = _read(_Group, group, directory)
-        return replace(_read(cls, own, directory), groups=groups)
+
+        top_level = {key: value for key, value in table.items() if key != "groups"}
+        return replace(_read(cls, top_level, directory), groups=groups)
 
     def to_table(self) -> dict[str, Any]:
         table = write_fields(self)
         groups = {name: write_fields(group) for name, group in table.pop("groups").items()}
-        return table | ({"groups": groups} if groups else {})
+        if groups:
+            table["groups"] = groups
+        return table
 
     def check(self, count: int) -> None:
         """Raise ConfigError unless the groups and computation times fit `count` devices."""
@@ -218,58 +236,89 @@ class Network(_LinkKeys):
                     fix = f"put each of the devices {write_ids(shared)} in only one group"
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
-        self.computers(count, 0)
-        for keys in (self, *self.groups.values()):
-            _check_link((*(keys.outages or ()), *self.server_link().up.outages))
+
+        self.computers(count, seed=0)  # validates the computation times
+
+        # A device is cut off by the outages of its own link and by those of the server's link.
+        server_outages = self.server_link().up.outages
+        for table in self._tables():
+            link_outages = table.outages or ()
+            _check_outages("outages", [*link_outages, *server_outages])
 
     def simulation_warnings(self) -> list[str]:
         """A warning about the keys that the simulated clock ignores, if any is set."""
-        if not (keys := self._used("loss", "queue_ms") + ["congestion"] * bool(self.congestion)):
+        keys = [key for key in ("loss", "queue_ms") if self._is_set(key)]
+        if self.congestion:
+            keys.append("congestion")
+        if not keys:
             return []
+
         problem = f"[network] {', '.join(keys)}: packet loss, queues and TCP are not simulated"
         return [f'{problem}, so the simulated time may be too short; use the engine "processes"']
 
     def check_emulated(self) -> None:
-        """Raise ConfigError if a key is set that real processes cannot follow."""
-        for key in self._used("absences") + ["attackers"] * (self.attackers in ("first", "last")):
-            fix = "use outages instead" if key == "absences" else "put the attackers in a group"
-            message = f'[network] {key} requires the engine "inprocess"; for processes, {fix}'
-            raise ConfigError(message, key=f"network.{key}", code="conflict")
+        """Raise ConfigError if a key is set that only the in-process engine supports."""
+        if self._is_set("absences"):
+            key = "absences"
+            fix = "use outages instead"
+        elif self.attackers in ("first", "last"):
+            key = "attackers"
+            fix = "put the attackers in a group"
+        else:
+            return
+        message = f'[network] {key} requires the engine "inprocess"; for processes, {fix}'
+        raise ConfigError(message, key=f"network.{key}", code="conflict")
 
-    def _used(self, *keys: str) -> list[str]:
-        tables = self, *self.groups.values()
-        return [key for key in keys if any(getattr(table, key) for table in tables)]
+    def _tables(self) -> list[_LinkKeys]:
+        return [self, *self.groups.values()]
+
+    def _is_set(self, key: str) -> bool:
+        return any(getattr(table, key) for table in self._tables())
 
     def computers(self, count: int, seed: int) -> list[Computer]:
-        """The speed and the absences of each device."""
-        normal = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
-        computers = dict[int, Computer]()
-        seconds = dict.fromkeys(range(count), 0.0)
+        """The speed and the absences of each of `count` devices.
+
+        Raises:
+            ConfigError: `compute_s` has the wrong length, or is missing but needed.
+        """
+        normal_draws = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
+
+        # Each table with the prefix of its keys and its devices. Groups override [network].
         tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
-        tables += [(f"groups.{name}.", group, group.ids()) for name, group in self.groups.items()]
-        for place, table, ids in tables:
-            if isinstance(times := table.compute_s, tuple):
+        for name, group in self.groups.items():
+            tables.append((f"groups.{name}.", group, group.ids()))
+
+        computers: dict[int, Computer] = {}
+        seconds = dict.fromkeys(range(count), 0.0)
+        for prefix, table, ids in tables:
+            times = table.compute_s
+            if isinstance(times, tuple):
                 requirement = f"must be one number, or one for each of the {len(ids)} devices"
-                require(len(times) == len(ids), f"{place}compute_s", times, requirement)
+                require(len(times) == len(ids), f"{prefix}compute_s", times, requirement)
                 seconds.update(zip(ids, times, strict=True))
             elif times is not None:
-                seconds |= dict.fromkeys(ids, times)
-            keys = self.given() | table.given()
+                seconds.update(dict.fromkeys(ids, times))
+
+            keys = self.explicit_keys() | table.explicit_keys()
             spread = keys.get("compute_spread", 0)
             jitter = keys.get("compute_jitter", 0)
-            if (spread or jitter) and "compute_s" not in keys and (place or not self.groups):
+            groups_may_set_it = table is self and bool(self.groups)
+            if (spread or jitter) and "compute_s" not in keys and not groups_may_set_it:
                 message = "compute_spread and compute_jitter scale compute_s; set it as well"
-                raise ConfigError(message, key=f"{place}compute_s", code="missing")
-            for i in ids:
-                factor = math.exp(spread * normal[i])
-                computers[i] = Computer(seconds[i] * factor, jitter, keys.get("absences", ()))
-        return [*computers.values()]
+                raise ConfigError(message, key=f"{prefix}compute_s", code="missing")
+
+            absences = keys.get("absences", ())
+            for device in ids:
+                factor = math.exp(spread * normal_draws[device])
+                computers[device] = Computer(seconds[device] * factor, jitter, absences)
+        return list(computers.values())
 
     def links(self, count: int) -> list[Link]:
         """The link of each device; raises ConfigError if a trace cannot be read."""
-        links = [_link(self.given(), "[network]")] * count
+        links = [_link(self.explicit_keys(), "[network]")] * count
         for name, group in self.groups.items():
-            link = _link(self.given() | group.given(), f"[network.groups.{name}]")
+            keys = self.explicit_keys() | group.explicit_keys()
+            link = _link(keys, f"[network.groups.{name}]")
             for device in group.ids():
                 links[device] = link
         return links
@@ -282,53 +331,81 @@ class Network(_LinkKeys):
 
     def split(self, processes: Iterable[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
         """Split the device IDs of each process by group, because a process has only one link."""
-        names = {device: name for name, group in self.groups.items() for device in group.ids()}
+        group_of: dict[int, str] = {}
+        for name, group in self.groups.items():
+            group_of.update(dict.fromkeys(group.ids(), name))
+
         parts: dict[tuple[int, str | None], list[int]] = {}
         for index, ids in enumerate(processes):
             for device in ids:
-                parts.setdefault((index, names.get(device)), []).append(device)
-        return tuple(map(tuple, parts.values()))
+                key = (index, group_of.get(device))
+                parts.setdefault(key, []).append(device)
+        return tuple(tuple(ids) for ids in parts.values())
 
     def trace_files(self) -> list[Path]:
-        tables = self, *self.groups.values()
-        capacities = [each for keys in tables for each in (keys.uplink, keys.downlink)]
-        return [Path(each.trace) for each in capacities if isinstance(each, _TraceFile)]
+        """The paths of all traces that the table and its groups use."""
+        paths = []
+        for table in self._tables():
+            for capacity in (table.uplink, table.downlink):
+                if isinstance(capacity, _TraceFile):
+                    paths.append(Path(capacity.trace))
+        return paths
 
 
 def _read(cls: type[T], table: Mapping[str, object], directory: PurePath | None = None) -> T:
     """Read the keys of a link, and make the paths of its traces absolute."""
-    own = dict(table)
+    resolved = dict(table)
     for key in ("uplink", "downlink", "egress", "ingress"):
-        if isinstance(rate := own.get(key), int | float):
-            raise invalid(key, rate, 'must have a unit, as in "10mbit"', code="wrong-type")
-        if isinstance(rate, Mapping) and isinstance(path := rate.get("trace"), str):
-            own[key] = {**rate, "trace": str(Path(directory or "", path).absolute())}
-    return read_fields(cls, own)
+        capacity = table.get(key)
+        if isinstance(capacity, int | float):
+            raise invalid(key, capacity, 'must have a unit, as in "10mbit"', code="wrong-type")
+        if isinstance(capacity, Mapping) and isinstance(capacity.get("trace"), str):
+            path = Path(directory or "", capacity["trace"]).absolute()
+            resolved[key] = {**capacity, "trace": str(path)}
+    return read_fields(cls, resolved)
 
 
-def _link(keys: Mapping[str, Any], place: str) -> Link:
+def _link(keys: Mapping[str, Any], table_name: str) -> Link:
+    return Link(
+        up=_channel(keys, "uplink", table_name), down=_channel(keys, "downlink", table_name)
+    )
+
+
+def _channel(keys: Mapping[str, Any], direction: str, table_name: str) -> Channel:
+    """The "uplink" or "downlink" of a link; `table_name` is used in error messages."""
+    setting = keys.get(direction, "unlimited")
+    capacity: Rate | Trace
+    with error_context(f"{table_name} {direction}"):
+        if isinstance(setting, str):
+            capacity = Rate.parse(direction, setting)
+        else:
+            capacity = Trace.read(Path(setting.trace))
+
     rtt_ms = keys.get("rtt_ms", 0.0)
-    channels = []
     queue_s = keys.get("queue_ms", max(rtt_ms, _MIN_QUEUE_MS)) / 1000
-    for key in ("uplink", "downlink"):
-        given = keys.get(key, "unlimited")
-        with error_context(f"{place} {key}"):
-            is_rate = isinstance(given, str)
-            capacity = Rate.parse(key, given) if is_rate else Trace.read(Path(given.trace))
-        queue = math.inf if capacity == Rate() else capacity.bytes_per_s * queue_s
-        queue = max(queue, _MIN_QUEUE_PACKETS * PACKET_BYTES)
-        loss = keys.get("loss", 0.0)
-        outages = keys.get("outages", ())
-        channels.append(Channel(capacity, rtt_ms / 2000, loss, outages, queue))
-    return Link(*channels)
+    is_unlimited = capacity == Rate()
+    queue_bytes = math.inf if is_unlimited else capacity.bytes_per_s * queue_s
+    return Channel(
+        capacity=capacity,
+        delay_s=rtt_ms / 2000,  # half the round trip, in seconds
+        loss=keys.get("loss", 0.0),
+        outages=keys.get("outages", ()),
+        queue_bytes=max(queue_bytes, _MIN_QUEUE_PACKETS * PACKET_BYTES),
+    )
 
 
-def _check_link(
-    outages: Sequence[Outage] | None, name: str = "outages", **capacities: object
-) -> None:
+def _check_rates(**capacities: object) -> None:
+    """Raise ConfigError if a rate is malformed. Traces are checked when they are read."""
     for key, capacity in capacities.items():
         if isinstance(capacity, str):
             Rate.parse(key, capacity)
-    if sum(each.for_s / each.every_s for each in outages or () if each.every_s) >= 1:
+
+
+def _check_outages(name: str, outages: Sequence[Outage] | None) -> None:
+    """Raise ConfigError if the repeating outages could together cover all time."""
+    if not outages:
+        return
+    down_fraction = sum(outage.for_s / outage.every_s for outage in outages if outage.every_s)
+    if down_fraction >= 1:
         message = f"{name} may leave no time in which the link works; shorten for_s"
         raise ConfigError(message, key=name, code="conflict")

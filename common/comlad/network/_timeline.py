@@ -20,7 +20,10 @@ from comlad.rng import RandomStream, run_generator
 Process = tuple[int, ...]
 
 _FRAMING_BYTES = 14  # gRPC's message prefix and the header of an HTTP/2 frame
-_DOWN, _UP, _ARRIVED = range(3)
+# The stages of an exchange. The first two also index the directions of the server's link.
+_DOWN = 0
+_UP = 1
+_ARRIVED = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,24 +33,41 @@ class Fleet:
     network: Network
     computers: Sequence[Computer]
     seed: int
-    gradients: int  # in a local step, each of one data subset
+    gradients: int  # the number of subset gradients in one local step
     steps: int  # the local steps in a round
 
     def step_seconds(self, round: int) -> list[float]:
         """Each device's time for a local step in a round."""
-        draws = run_generator(self.seed, RandomStream.JITTER, round).uniform(
-            -1, 1, len(self.computers)
-        )
-        pairs = zip(self.computers, draws.tolist(), strict=True)
-        return [self.gradients * each.seconds * (1 + each.jitter * draw) for each, draw in pairs]
+        rng = run_generator(self.seed, RandomStream.JITTER, round)
+        draws = rng.uniform(-1, 1, len(self.computers)).tolist()
+        return [
+            self.gradients * computer.seconds * (1 + computer.jitter * draw)
+            for computer, draw in zip(self.computers, draws, strict=True)
+        ]
 
 
 class Delivery(NamedTuple):
-    """A model that was sent to a process, until the server has the reply."""
+    """An exchange with one process: it downloads a model, computes, and uploads its reply."""
 
     sent_at: float
     compute_s: float
     reply_bytes: int
+
+
+class _StageStart(NamedTuple):
+    """The time at which a process's exchange enters a stage."""
+
+    time: float
+    process: Process
+    stage: int
+
+
+class _Flow(NamedTuple):
+    """A transfer on the server's link."""
+
+    served_at_end: float  # the value of `_SharedChannel.served` at which it ends
+    process: Process
+    device_link_end: float  # the time at which the process's own link has carried it
 
 
 class Timeline:
@@ -55,13 +75,15 @@ class Timeline:
 
     def __init__(self, fleet: Fleet) -> None:
         server = fleet.network.server_link()
-        self.links = [  # by device, including the outages of the server's link
-            Link(*(replace(x, outages=x.outages + server.up.outages) for x in (own.up, own.down)))
-            for own in fleet.network.links(len(fleet.computers))
-        ]
+        self.links: list[Link] = []  # by device, including the outages of the server's link
+        for link in fleet.network.links(len(fleet.computers)):
+            up = replace(link.up, outages=link.up.outages + server.up.outages)
+            down = replace(link.down, outages=link.down.outages + server.up.outages)
+            self.links.append(Link(up, down))
+
         self.exchanges: dict[Process, Delivery] = {}
-        self._shared = _SharedChannel(server.down), _SharedChannel(server.up)
-        self._events: list[tuple[float, Process, int]] = []  # a heap of the stages that begin
+        self._shared = (_SharedChannel(server.down), _SharedChannel(server.up))
+        self._events: list[_StageStart] = []  # a heap
 
     def start(self, process: Process, exchange: Delivery, model_bytes: int) -> None:
         """Send a message with the model to an idle process."""
@@ -71,7 +93,7 @@ class Timeline:
     def cancel(self, process: Process, now: float) -> None:
         """Abandon the exchange of a process, if it has one."""
         if self.exchanges.pop(process, None) is not None:
-            self._events = [event for event in self._events if event[1] != process]
+            self._events = [event for event in self._events if event.process != process]
             heapify(self._events)
             for shared in self._shared:
                 shared.remove(process, now)
@@ -83,52 +105,65 @@ class Timeline:
         """
         arrived: list[Process] = []
         while True:
-            ends = [shared.next_end for shared in self._shared]
-            now = min(*ends, self._events[0][0] if self._events else math.inf)
+            flow_ends = [shared.next_end for shared in self._shared]
+            next_event = self._events[0].time if self._events else math.inf
+            now = min(*flow_ends, next_event)
             if now > until or now == math.inf:
                 return until, arrived
-            if now in ends:
-                process, own_end = self._shared[way := ends.index(now)].pop(now)
-                self._carried(process, way, max(now, own_end))
+
+            if now in flow_ends:
+                direction = flow_ends.index(now)
+                flow = self._shared[direction].pop(now)
+                self._end_transfer(flow.process, direction, max(now, flow.device_link_end))
                 continue
+
             _, process, stage = heappop(self._events)
             if stage == _UP:
                 self._transfer(process, _UP, now, self.exchanges[process].reply_bytes)
             else:
                 del self.exchanges[process]
                 arrived.append(process)
-                until = now
+                until = now  # collect only the replies that arrive at the same time
 
     def state(self) -> dict[str, Any]:
         """A copy of the exchanges as JSON values."""
-        shared = [[each.time, each.served, [*each.flows]] for each in self._shared]
-        return {"exchanges": [*self.exchanges.items()], "events": [*self._events], "shared": shared}
+        return {
+            "exchanges": list(self.exchanges.items()),
+            "events": list(self._events),
+            "shared": [[shared.time, shared.served, list(shared.flows)] for shared in self._shared],
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self.exchanges = {tuple(ids): Delivery(*each) for ids, each in state["exchanges"]}
-        self._events = [(time, tuple(ids), stage) for time, ids, stage in state["events"]]
+        """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
+        self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
+        self._events = [
+            _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
+        ]
         for shared, (time, served, flows) in zip(self._shared, state["shared"], strict=True):
-            shared.flows = [(end, tuple(ids), own_end) for end, ids, own_end in flows]
+            shared.flows = [_Flow(end, tuple(ids), link_end) for end, ids, link_end in flows]
             shared.resume(time, served)
 
-    def _channel(self, process: Process, way: int) -> Channel:
+    def _channel(self, process: Process, direction: int) -> Channel:
         link = self.links[process[0]]
-        return link.up if way == _UP else link.down
+        return link.up if direction == _UP else link.down
 
-    def _transfer(self, process: Process, way: int, now: float, message_bytes: int) -> None:
+    def _transfer(self, process: Process, direction: int, now: float, message_bytes: int) -> None:
         size = packet_bytes(message_bytes + _FRAMING_BYTES)
-        own_end = self._channel(process, way).departure(now, size)
-        shared = self._shared[way]
+        device_link_end = self._channel(process, direction).departure(now, size)
+        shared = self._shared[direction]
         if shared.channel.capacity.bytes_per_s == math.inf:
-            self._carried(process, way, own_end)
+            self._end_transfer(process, direction, device_link_end)
         else:
-            shared.add(process, now, size, own_end)
+            shared.add(process, now, size, device_link_end)
 
-    def _carried(self, process: Process, way: int, now: float) -> None:
-        now += self._channel(process, way).delay_s
-        if way == _DOWN:
-            now += self.exchanges[process].compute_s
-        heappush(self._events, (now, process, _UP if way == _DOWN else _ARRIVED))
+    def _end_transfer(self, process: Process, direction: int, now: float) -> None:
+        """Schedule the next stage once both links have carried a message."""
+        arrival = now + self._channel(process, direction).delay_s
+        if direction == _DOWN:
+            event = _StageStart(arrival + self.exchanges[process].compute_s, process, _UP)
+        else:
+            event = _StageStart(arrival, process, _ARRIVED)
+        heappush(self._events, event)
 
 
 class _SharedChannel:
@@ -136,10 +171,8 @@ class _SharedChannel:
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
-        # A heap with the value of `served` at which each transfer ends, its process, and the time
-        # at which the process's own link has carried it.
-        self.flows: list[tuple[float, Process, float]] = []
-        self.resume(0.0, 0.0)
+        self.flows: list[_Flow] = []  # a heap
+        self.resume(time=0.0, served=0.0)
 
     def resume(self, time: float, served: float) -> None:
         """Continue at `time`, by which a transfer that began at 0 would have `served` bytes."""
@@ -147,22 +180,24 @@ class _SharedChannel:
         self.served = served
         self.next_end = math.inf
         if self.flows:
-            size = max(self.flows[0][0] - served, 0) * len(self.flows)
-            self.next_end = self.channel.departure(time, size)
+            remaining_bytes = max(self.flows[0].served_at_end - served, 0)
+            self.next_end = self.channel.departure(time, remaining_bytes * len(self.flows))
 
-    def add(self, process: Process, now: float, size: int, own_end: float) -> None:
+    def add(self, process: Process, now: float, size: int, device_link_end: float) -> None:
         served = self._served_at(now)
-        heappush(self.flows, (served + size, process, own_end))
+        heappush(self.flows, _Flow(served + size, process, device_link_end))
         self.resume(now, served)
 
-    def pop(self, now: float) -> tuple[Process, float]:
-        served, process, own_end = heappop(self.flows)
-        self.resume(now, served)
-        return process, own_end
+    def pop(self, now: float) -> _Flow:
+        """Remove the transfer that ends at `now`, which must be `next_end`."""
+        flow = heappop(self.flows)
+        self.resume(now, flow.served_at_end)
+        return flow
 
     def remove(self, process: Process, now: float) -> None:
         served = self._served_at(now)
-        self.flows = sorted(flow for flow in self.flows if flow[1] != process)
+        # A sorted list is a valid heap.
+        self.flows = sorted(flow for flow in self.flows if flow.process != process)
         self.resume(now, served)
 
     def _served_at(self, now: float) -> float:
