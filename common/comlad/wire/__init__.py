@@ -1,6 +1,9 @@
 """The wire format: encode messages, and validate and decode incoming ones.
 
 No data from a peer is trusted until this package has validated it.
+
+Read training.proto first, which defines the messages. In a round, `_broadcast.py` encodes the
+server's message, `_round_decoder.py` decodes it on a device, and `_uplink.py` handles the replies.
 """
 
 from comlad.wire._arrays import (

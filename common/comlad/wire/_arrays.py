@@ -43,6 +43,8 @@ _RUN_CODED = range(2**8, 2**24)
 
 
 class DatasetDigest(NamedTuple):
+    """The size and the hash with which a device verifies a download."""
+
     size: int  # of the serialized dataset, in bytes
     sha256: bytes
 
@@ -75,15 +77,19 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
             message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
             raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
         head = dataset_pb2.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
+
         if name in _PER_SUBSET and array.ndim == 1 and len(array) in _RUN_CODED:
-            (changes,) = (array[1:] != array[:-1]).nonzero()
+            changes = np.flatnonzero(array[1:] != array[:-1])
             if len(changes) < len(array) // 4:
-                ends = [*changes.tolist(), len(array) - 1]
-                head.run_lengths.extend([end - last for last, end in pairwise([-1, *ends])])
-                array = array.take(ends)
+                run_ends = [*changes.tolist(), len(array) - 1]  # the last index of each run
+                run_lengths = [end - previous for previous, end in pairwise([-1, *run_ends])]
+                head.run_lengths.extend(run_lengths)
+                array = array.take(run_ends)
+
         fields: list[Buffer] = [head.SerializeToString()]
         if array.size:
-            data = np.ascontiguousarray(array, dtype).reshape(-1).view(np.uint8).data
+            flat = np.ascontiguousarray(array, dtype).reshape(-1)
+            data = flat.view(np.uint8).data
             fields += as_field(dataset_pb2.Array.DATA_FIELD_NUMBER, [data])
         pieces += as_field(dataset_pb2.Dataset.ARRAYS_FIELD_NUMBER, fields)
     return EncodedDataset(pieces)
@@ -91,7 +97,8 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
 
 def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
     """Decode a dataset; raises MessageError if it is malformed or has a different digest."""
-    if (digest := hashlib.sha256(data).digest()) != sha256:
+    digest = hashlib.sha256(data).digest()
+    if digest != sha256:
         message = f"the dataset has the SHA-256 {digest.hex()}, but Welcome has {sha256.hex()}"
         raise MessageError(message, key="dataset_sha256", code="mismatch")
     return _decode(data, has_runs=True)
@@ -114,9 +121,11 @@ def decode_final_model(
     """The final model, its buffers and its model.json; raises MessageError if malformed."""
     sizes = {"model": objective.dimension, "buffers": len(objective.initial_buffers())}
     for name, size in sizes.items():
-        if name not in arrays or arrays[name].dtype.kind != "f" or arrays[name].shape != (size,):
+        array = arrays.get(name)
+        if array is None or array.dtype.kind != "f" or array.shape != (size,):
             message = f"the final model's array {name!r} must have {size} floats"
             raise MessageError(message, key="arrays", code="wrong-size")
+
     try:
         description = dict(json.loads(arrays["description"].tobytes()) or {})
     except (KeyError, TypeError, ValueError, RecursionError) as error:
@@ -131,7 +140,8 @@ def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
     framing = len(data) - sum(vector.nbytes for vector in state.values())
     for start in range(0, len(data), ARRAYS_CHUNK_BYTES):
         chunk = data[start : start + ARRAYS_CHUNK_BYTES]
-        payload = len(chunk[max(framing - start, 0) :])
+        framing_left = max(framing - start, 0)
+        payload = max(len(chunk) - framing_left, 0)
         yield pb.FetchEstimatorStateResponse(chunk=chunk).SerializeToString(), payload
 
 
@@ -155,18 +165,22 @@ def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float6
 
 
 def encode_state_request(request: StateRequest) -> bytes:
+    """The serialized message that asks a device for a state that an audit needs."""
     message = pb.StateRequest(device_id=request.device, sha256=request.digest)
     return pb.TrainResponse(state_request=message).SerializeToString()
 
 
 def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
     """Yield the response to an audit's request; `state` is None if the device no longer has it."""
-    (device, digest) = request
     pieces = encode_dataset(state or {}).pieces
-    left = total_size(pieces)
-    for data in windows(pieces, STATE_CHUNK_BYTES) if left else [b""]:
-        left -= len(data)
-        chunk = pb.StateChunk(device_id=device, sha256=digest, data=data, last=not left)
+    remaining = total_size(pieces)
+    # An empty state is sent as one empty chunk.
+    blocks = windows(pieces, STATE_CHUNK_BYTES) if remaining else [b""]
+    for data in blocks:
+        remaining -= len(data)
+        chunk = pb.StateChunk(
+            device_id=request.device, sha256=request.digest, data=data, last=remaining == 0
+        )
         yield pb.TrainRequest(state_chunk=chunk).SerializeToString()
 
 
@@ -179,7 +193,7 @@ def count_state_message(
     byte_count: ByteCount, direction: Direction, stream: Sequence[int], device: int, message: bytes
 ) -> None:
     """Count a StateRequest or StateChunk as message bytes of a device, but not as payload."""
-    part = MessagePart(stream.index(device), 0, len(message))
+    part = MessagePart(slot=stream.index(device), payload_bytes=0, bytes=len(message))
     byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
@@ -196,6 +210,7 @@ def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
     if dtype is None:
         message = f"the array {array.name!r} has the unknown element type {array.element_type}"
         raise MessageError(message, key="element_type")
+
     try:
         values = np.frombuffer(data, dtype)
         if runs := array.run_lengths:

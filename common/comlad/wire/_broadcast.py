@@ -13,6 +13,7 @@ from functools import cache
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.compression import Buffer, encode_indices
 from comlad.method import MASK_KEY_BYTES, Downlink
@@ -35,11 +36,11 @@ MODEL_FIELDS = {
 
 
 class _Encoded(NamedTuple):
-    """Serialized pieces, the size of their shared payload, and the devices' own sections."""
+    """A serialized message, chunk or group of fields."""
 
     pieces: list[Buffer]
-    payload: int
-    parts: Sequence[MessagePart] = ()
+    payload: int  # the bytes of payload that all devices share
+    parts: Sequence[MessagePart] = ()  # the size of each device's own section
     key: Hashable = None  # equal for identical chunks; None if the bytes are specific to a stream
 
 
@@ -58,17 +59,20 @@ class Broadcast:
         self.plan_id = plan.plan_id
         self.model_id = plan.plan_id
         self.has_updates = plan.sent is not None
-        self._bases: list[int | None] = []  # the models that updates can start from
-        if (sent := plan.sent) is not None:
-            self.model_id = sent.id
-            self._bases = [*(update.base for update in sent.updates), sent.id]
+        self._bases: list[int | None] = []  # the ids of the models that updates can start from
+        if plan.sent is not None:
+            self.model_id = plan.sent.id
+            self._bases = [update.base for update in plan.sent.updates]
+            self._bases.append(plan.sent.id)
+
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
         if previous is not None:
             change = _encode_shared(plan, downlink, previous)
             if total_size(change.pieces) < total_size(self._full.pieces):
                 self._changes[previous.plan_id] = change
-        self._own_payload, self._own_sizes = _own_bytes(plan)
+
+        self._device_payload, self._device_sizes = _device_bytes(plan)
         self._chunks: dict[Hashable, bytes] = {}  # by `_Encoded.key`, oldest first
         # The plan from which the next broadcast may be a delta. None lets the model be freed.
         self.as_base = plan if downlink.delta else None
@@ -85,24 +89,31 @@ class Broadcast:
         `byte_count` is called for each chunk, because the next round may open before all are sent.
         An interrupted Round continues from byte `offset` < `size`, given the same stream and model.
         """
-        for each in self._encode(self._shared_for(last_sent), stream, offset):
-            message = self._joined(each)
-            parts = each.parts
-            byte_count().add_message(Direction.DOWN, [stream], len(message), each.payload, parts)
-            yield message, bool(parts)
+        shared = self._shared_for(last_sent)
+        for encoded in self._encode(shared, stream, offset):
+            message = self._joined(encoded)
+            byte_count().add_message(
+                Direction.DOWN, [stream], len(message), encoded.payload, encoded.parts
+            )
+            is_last = bool(encoded.parts)
+            yield message, is_last
 
     def size(self, stream: _Stream, last_sent: int | None) -> int:
         """The size in bytes of a stream's whole Round message, without the framing of chunks."""
-        return total_size(self._whole(self._shared_for(last_sent), stream))
+        shared = self._shared_for(last_sent)
+        return total_size(self._whole(shared, stream))
 
     def _joined(self, encoded: _Encoded) -> bytes:
         """The bytes of a message or chunk; they are reused if another stream had the same chunk."""
-        if (message := self._chunks.get(encoded.key)) is None:
-            message = b"".join(encoded.pieces)
-            if encoded.key is not None:
-                self._chunks[encoded.key] = message
-                while total_size(self._chunks.values()) > _MAX_SHARED_BYTES:
-                    del self._chunks[next(iter(self._chunks))]
+        if encoded.key in self._chunks:
+            return self._chunks[encoded.key]
+
+        message = b"".join(encoded.pieces)
+        if encoded.key is not None:
+            self._chunks[encoded.key] = message
+            while total_size(self._chunks.values()) > _MAX_SHARED_BYTES:
+                oldest = next(iter(self._chunks))
+                del self._chunks[oldest]
         return message
 
     def _shared_for(self, last_sent: int | None) -> _Encoded:
@@ -113,7 +124,7 @@ class Broadcast:
 
     def _whole(self, shared: _Encoded, stream: _Stream) -> list[Buffer]:
         """A stream's message: its tag and length, the shared fields, and the stream's fields."""
-        fields = [*shared.pieces, _encode_own(self._plan, stream)]
+        fields = [*shared.pieces, _encode_stream_fields(self._plan, stream)]
         return as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
 
     def _encode(self, shared: _Encoded, stream: _Stream, offset: int = 0) -> Iterator[_Encoded]:
@@ -121,22 +132,31 @@ class Broadcast:
         plan = self._plan
         whole = self._whole(shared, stream)
         size = total_size(whole)
-        head = len(whole[0])
-        own = len(whole[-1])
+        head_size = len(whole[0])
+        shared_end = size - len(whole[-1])  # the stream's own fields start here
+        slots = plan.slots_for(stream) or range(len(stream))
         parts = [
-            MessagePart(slot, self._own_payload, self._own_sizes[stream[slot]])
-            for slot in plan.slots_for(stream) or range(len(stream))
+            MessagePart(slot, self._device_payload, self._device_sizes[stream[slot]])
+            for slot in slots
         ]
+
         # Count the framing first and the devices' own sections last, so that an interrupted
         # broadcast never counts more payload than was sent.
-        payload_end = size - self._own_payload * len(parts)
-        for start, end in chunk_bounds(size, offset, len(plan.tasks)):
-            pieces = encode_chunk(pb.TrainResponse, self.plan_id, whole, start, end)
-            payload = min(end, payload_end) - max(start, payload_end - shared.payload)
-            # The head contains the stream's message size, and its length shifts all later bytes.
-            is_shared = end <= size - own and end < size
-            key = (id(shared), size if start < head else 0, head, start, end) if is_shared else None
-            yield _Encoded(pieces, max(payload, 0), parts if end == size else (), key)
+        payload_end = size - self._device_payload * len(parts)
+        payload_start = payload_end - shared.payload
+
+        for start, end in chunk_bounds(size, offset, receivers=len(plan.tasks)):
+            is_last = end == size
+            pieces = encode_chunk(pb.TrainResponse, self.plan_id, whole, start=start, end=end)
+            overlap = min(end, payload_end) - max(start, payload_start)
+
+            key = None
+            if end <= shared_end and not is_last:
+                # The head contains the stream's message size, and its length shifts all later
+                # bytes. Streams can share a chunk only if they agree on both.
+                size_in_chunk = size if start < head_size else 0
+                key = (id(shared), size_in_chunk, head_size, start, end)
+            yield _Encoded(pieces, payload=max(overlap, 0), parts=parts if is_last else (), key=key)
 
     def count_simulated(
         self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
@@ -147,39 +167,44 @@ class Broadcast:
             by_model = defaultdict(list)
             for stream in streams:
                 by_model[models.get(stream)].append(stream)
-        for model, group in by_model.items():
-            for alike in alike_streams(group, self._own_sizes):
-                for pieces, payload, parts, _ in self._encode(self._shared_for(model), alike[0]):
-                    size = total_size(pieces)
-                    counter.add_message(Direction.DOWN, alike, size, payload, parts)
+
+        for model_id, group in by_model.items():
+            # Streams whose messages have equal sizes need to be encoded only once.
+            for alike in alike_streams(group, self._device_sizes):
+                for encoded in self._encode(self._shared_for(model_id), alike[0]):
+                    size = total_size(encoded.pieces)
+                    counter.add_message(Direction.DOWN, alike, size, encoded.payload, encoded.parts)
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
     """The shared fields of a Round. With `base`, the model is a change to that plan's model."""
-    kind = downlink.dtype or f"float{8 * plan.model.itemsize}"
-    model = np.ascontiguousarray(plan.model, np.dtype(kind).newbyteorder("<"))
+    dtype_name = downlink.dtype or f"float{8 * plan.model.itemsize}"
+    model = np.ascontiguousarray(plan.model, np.dtype(dtype_name).newbyteorder("<"))
     message, payload = _without_model(plan)
     if base is None:
         # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then
         # aligned, and a device can use it without a copy.
-        field = as_field(MODEL_FIELDS[kind], [model.view(np.uint8).data])
+        field = as_field(MODEL_FIELDS[dtype_name], [model.view(np.uint8).data])
         return _Encoded([*field, message.SerializeToString()], payload + model.nbytes)
+
+    # Compare bit patterns, because 0.0 and -0.0 are equal as floats.
     bits = np.dtype(f"u{plan.model.itemsize}")
     changed = np.flatnonzero(plan.model.view(bits) != base.model.view(bits))
     values = model[changed].tobytes()
     indices = encode_indices(changed, len(model))
     message.model_change.base_plan_id = base.plan_id
     message.model_change.indices = indices
-    setattr(message.model_change, kind, values)
+    setattr(message.model_change, dtype_name, values)
     return _Encoded([message.SerializeToString()], payload + len(values) + len(indices))
 
 
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
     """The shared fields of a Round, with the updates from index `first` on as its model."""
     assert plan.sent is not None
-    (message, payload) = _without_model(plan)
+    message, payload = _without_model(plan)
     updates = plan.sent.updates[first:]
     base = updates[0].base if updates else plan.sent.id
+
     pieces: list[Buffer] = [pb.ModelUpdates(base_id=base, crc32=plan.checksum).SerializeToString()]
     for update in updates:
         fields = as_field(pb.ModelUpdate.VALUES_FIELD_NUMBER, [update.values])
@@ -188,6 +213,7 @@ def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
         rest = pb.ModelUpdate(count=update.kept, mask_key=update.mask_key).SerializeToString()
         pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, [*fields, rest])
         payload += update.payload_bytes
+
     field = as_field(pb.Round.MODEL_UPDATES_FIELD_NUMBER, pieces)
     return _Encoded([*field, message.SerializeToString()], payload)
 
@@ -204,33 +230,58 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
         buffers=plan.buffers.tobytes(),
     )
     # Even with fixed tasks, audits change the permutation when they exclude a device.
-    order = plan.permutation
-    if order is not None and not (plan.omits_identity and (order[1:] > order[:-1]).all()):
-        message.permutation = order.astype(index_type(len(plan.tasks))).tobytes()
-    return message, len(plan.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
+    permutation = plan.permutation
+    if permutation is not None:
+        is_omitted = plan.omits_identity and _is_identity(permutation)
+        if not is_omitted:
+            message.permutation = permutation.astype(index_type(len(plan.tasks))).tobytes()
+
+    payload = len(plan.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
+    return message, payload
 
 
-def _encode_own(plan: RoundPlan, devices: Sequence[int]) -> bytes:
+def _is_identity(permutation: NDArray[np.intp]) -> bool:
+    return bool((permutation[1:] > permutation[:-1]).all())
+
+
+def _encode_stream_fields(plan: RoundPlan, devices: Sequence[int]) -> bytes:
     """The fields of a Round that are specific to one stream."""
-    own = plan.assignment_for(devices)
-    message = pb.Round(slots=own.slots, tasks=own.tasks.tolist(), mask_keys=b"".join(own.mask_keys))
-    if own.subsets is not None:
-        message.subsets = own.subsets.astype(index_type(len(plan.tasks))).tobytes()
-    for next_round, checksum in own.last_accepted or ():
-        message.last_accepted.append(next_round)
-        message.state_checksums.append(checksum)
+    assignment = plan.assignment_for(devices)
+    message = pb.Round(
+        slots=assignment.slots,
+        tasks=assignment.tasks.tolist(),
+        mask_keys=b"".join(assignment.mask_keys),
+    )
+    if assignment.subsets is not None:
+        message.subsets = assignment.subsets.astype(index_type(len(plan.tasks))).tobytes()
+    if assignment.last_accepted is not None:
+        for accepted in assignment.last_accepted:
+            message.last_accepted.append(accepted.next_round)
+            message.state_checksums.append(accepted.checksum)
     return message.SerializeToString()
 
 
-def _own_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
-    """The payload per device in `_encode_own`, and each device's total; 0 if it is not asked."""
-    subsets = 0 if plan.subsets is None else plan.subsets.shape[1]
-    payload = MASK_KEY_BYTES * bool(plan.mask_keys) + subsets * index_type(len(plan.tasks)).itemsize
+def _device_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
+    """Measure the devices' sections of `_encode_stream_fields`.
+
+    Returns:
+        The payload bytes per device, which are the same for all, and the total bytes by device id.
+        The total is 0 for a device that does not participate.
+    """
+    payload = 0
+    if plan.mask_keys:
+        payload += MASK_KEY_BYTES
+    if plan.subsets is not None:
+        payload += plan.subsets.shape[1] * index_type(len(plan.tasks)).itemsize
+
     sizes = payload + varint_sizes(plan.tasks)
     if plan.last_accepted is not None:
-        sizes += varint_sizes([each.next_round for each in plan.last_accepted]) + _CHECKSUM_BYTES
+        next_rounds = [accepted.next_round for accepted in plan.last_accepted]
+        sizes += varint_sizes(next_rounds) + _CHECKSUM_BYTES
     if plan.participants is not None:
-        sizes *= np.bincount(plan.participants, minlength=len(sizes))
+        participates = np.zeros(len(sizes), bool)
+        participates[list(plan.participants)] = True
+        sizes[~participates] = 0
     return payload, sizes.tolist()
 
 

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Set
 from contextlib import suppress
-from itertools import filterfalse
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -12,10 +11,11 @@ from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MIN_CHUNK_BYTES, read_varint, split_field, too_large
+from comlad.wire._pieces import MIN_CHUNK_BYTES, field_number, read_varint, split_field, too_large
 
 # For smaller chunks, copying the data is faster than locating it.
 _VIEWED_BYTES = 2**17
+_ALIGNMENT = 8  # the size of the widest number in a message
 
 _Stream = tuple[int, ...]
 
@@ -34,37 +34,43 @@ Chunk = pb.Chunk | ChunkView
 
 def view_chunk(message: Buffer, field: int) -> ChunkView | None:
     """A view of the Chunk in `field`, if that is the only field of a large message."""
-    if len(message) < _VIEWED_BYTES or message[0] >> 3 != field:
+    if len(message) < _VIEWED_BYTES or field_number(message[0]) != field:
         return None
+
     try:
-        _, (body,) = split_field(memoryview(message), field, 1)
-        rest, (data,) = split_field(body, pb.Chunk.DATA_FIELD_NUMBER, 4)
+        # Unpacking raises ValueError unless the field occurs exactly once.
+        _, [body] = split_field(memoryview(message), field, max_fields=1)
+        rest, [data] = split_field(body, pb.Chunk.DATA_FIELD_NUMBER, max_fields=4)
         chunk = pb.Chunk.FromString(rest)
     except (ValueError, DecodeError):
         return None
     if len(rest) > len(data):  # unknown fields, which must count toward the flood limit
         return None
-    return ChunkView(chunk.plan_id, chunk.offset, data, chunk.last)
+    return ChunkView(plan_id=chunk.plan_id, offset=chunk.offset, data=data, last=chunk.last)
 
 
 class Assembly:
     """An incomplete message for a plan, of which `size` bytes have arrived.
 
-    `max_bytes` are reserved, so they must follow from the experiment and never from a peer's claim.
-    `aligned` is the offset of the message's 8-byte numbers, which are aligned in memory.
+    Args:
+        max_bytes: The memory to reserve. It must follow from the experiment, and never from a
+            size that a peer claims.
+        aligned: The offset in the message that is placed at a multiple of 8 bytes in memory.
     """
 
     def __init__(self, plan_id: int, max_bytes: int, aligned: int = 0) -> None:
         self.plan_id = plan_id
         self._max_bytes = max_bytes
-        self._data = reserve(max_bytes + 8)[-aligned % 8 :]
+        padding = -aligned % _ALIGNMENT
+        self._data = reserve(max_bytes + _ALIGNMENT)[padding:]
         self.size = 0
 
     @property
     def claimed_size(self) -> int:
         """The size that follows the message's tag, for display only; 0 if it is malformed."""
         with suppress(ValueError):
-            return sum(read_varint(self._data[: self.size], 1))
+            body_size, head_size = read_varint(self._data[: self.size], start=1)
+            return head_size + body_size
         return 0
 
     def add(self, chunk: Chunk) -> memoryview | None:
@@ -78,11 +84,13 @@ class Assembly:
         if chunk.offset != offset:
             message = f"expected a chunk at offset {offset}, but got offset {chunk.offset}"
             raise MessageError(message, key="offset", code="unexpected")
-        if len(data) < (least := 1 if is_last else MIN_CHUNK_BYTES):
-            message = f"a chunk must have at least {least} bytes, but has {len(data)}"
+        min_bytes = 1 if is_last else MIN_CHUNK_BYTES
+        if len(data) < min_bytes:
+            message = f"a chunk must have at least {min_bytes} bytes, but has {len(data)}"
             raise MessageError(message, key="data", code="wrong-size")
         if offset + len(data) > self._max_bytes:
             raise too_large(offset + len(data), self._max_bytes)
+
         self.size += len(data)
         self._data[offset : self.size] = data
         release(self._data)
@@ -93,10 +101,10 @@ class StrayError(MessageError):
     """A message that is not a reply to the open plan. The device can still send its reply."""
 
 
-def not_open(name: str, found: int, expected: int) -> StrayError:
+def not_open(name: str, actual: int, expected: int) -> StrayError:
     """The error for a reply to a "round" or a "plan" other than the expected one."""
-    message = f"the reply is for {name} {found}, but {name} {expected} is open"
-    if name == "plan" or found < expected:
+    message = f"the reply is for {name} {actual}, but {name} {expected} is open"
+    if name == "plan" or actual < expected:
         hint = "if it was too late, increase [devices] deadline_s, grace or max_staleness"
         message += f"; {hint}"
     return StrayError(message, Status.FAILED_PRECONDITION, key=name, code="unexpected")
@@ -110,10 +118,13 @@ class Uploads:
         self._assemblies: dict[_Stream, Assembly] = {}
         self._failed: set[_Stream] = set()
 
-    def take_over(self, previous: "Uploads", late: Set[int]) -> None:
-        """Continue the previous round's incomplete replies of the devices that are `late`."""
-        streams = filterfalse(late.isdisjoint, previous._assemblies)
-        self._assemblies = {stream: previous._assemblies[stream] for stream in streams}
+    def take_over(self, previous: "Uploads", busy: Set[int]) -> None:
+        """Keep the incomplete replies of the `busy` devices, which work on an earlier round."""
+        self._assemblies = {
+            stream: assembly
+            for stream, assembly in previous._assemblies.items()
+            if not busy.isdisjoint(stream)
+        }
 
     def add(self, stream: _Stream, chunk: Chunk, plan_id: int, max_bytes: int) -> memoryview | None:
         """Add a stream's next chunk of its reply to a plan; return the message once it is complete.
@@ -133,8 +144,11 @@ class Uploads:
             return None
         if is_stray:
             raise not_open("plan", chunk.plan_id, plan_id)
-        assembly = self._assemblies.pop(stream, None) or Assembly(plan_id, max_bytes)
-        self._failed.add(stream)
+
+        assembly = self._assemblies.pop(stream, None)
+        if assembly is None:
+            assembly = Assembly(plan_id, max_bytes)
+        self._failed.add(stream)  # the stream stays marked if `add` raises an error
         message = assembly.add(chunk)
         self._failed.remove(stream)
         if message is None:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -26,6 +27,7 @@ DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
 _MAX_SAMPLES = 2**53
 # Up to this magnitude, sums of squares stay finite.
 _MAX_SCALE = 1e100
+_SHA256_BYTES = 32
 _MAX_METRICS = 32
 _MAX_NAME_BYTES = 64
 # An upper bound on the bytes per device in a Report.
@@ -68,18 +70,27 @@ def parse_response(data: bytes | memoryview) -> pb.TrainResponse:
 def parse_join(
     request: pb.TrainRequest, device_count: int, identity: PeerIdentity | None = None
 ) -> tuple[int, ...]:
-    """The device ids in a stream's Join, checked against its certificate; raises MessageError."""
+    """Return the device ids in a stream's Join, checked against the stream's certificate.
+
+    A Join that lists no devices selects all devices of the certificate `identity`.
+
+    Raises:
+        MessageError: The message is not a valid Join, or a device is unknown or not permitted.
+    """
     if request.WhichOneof("event") != "join":
         message = "the first message of a stream must be Join"
         raise MessageError(message, Status.NOT_FOUND, key="event", code="unexpected")
     check_protocol(device=request.join.protocol, server=PROTOCOL)
     require_size("Join.process_key", len(request.join.process_key), 0, PROCESS_KEY_BYTES)
+
     devices = tuple(request.join.device_ids)
     if identity is not None and not devices:
-        last = identity.ranges[-1][-1]
-        if last < device_count:  # otherwise the list of ids might not fit in memory
-            return tuple(device for ids in identity.ranges for device in ids)
-        devices = (last,)
+        highest_id = identity.ranges[-1][-1]
+        if highest_id < device_count:
+            return tuple(chain.from_iterable(identity.ranges))
+        # All ids might not fit in memory, and this one suffices for the error below.
+        devices = (highest_id,)
+
     if not devices or len(set(devices)) != len(devices):
         raise MessageError("Join must list at least one device, each only once", key="device_ids")
     for device in devices:
@@ -95,8 +106,11 @@ def parse_join(
 def check_protocol(*, device: int, server: int) -> None:
     """Raise MessageError unless both ends have the same protocol version."""
     if device != server:
-        message = f"the device uses protocol {device}, but the server uses {server}"
-        message += f"; update the {'device' if device < server else 'server'}"
+        outdated = "device" if device < server else "server"
+        message = (
+            f"the device uses protocol {device}, but the server uses {server}; "
+            f"update the {outdated}"
+        )
         raise MessageError(message, Status.FAILED_PRECONDITION, key="protocol", code="mismatch")
 
 
@@ -109,20 +123,30 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
     if request.WhichOneof("event") != "ready":
         message = "the message after Join must be Ready"
         raise MessageError(message, Status.FAILED_PRECONDITION, key="event", code="unexpected")
+
     ready = request.ready
-    require_size("Ready.arithmetic_sha256", len(ready.arithmetic_sha256), 0, 32)
+    require_size("Ready.arithmetic_sha256", len(ready.arithmetic_sha256), 0, _SHA256_BYTES)
     require_size("Ready.scales", len(ready.scales), 0, devices, unit="entries")
-    sent = ready.resume  # copied, because it would keep the whole message in memory
-    resume = pb.Resume(plan_id=sent.plan_id, offset=sent.offset, has_round=sent.has_round)
+
+    resume = None
+    if ready.HasField("resume"):
+        # Copy the field, because a reference would keep the whole message in memory.
+        resume = pb.Resume(
+            plan_id=ready.resume.plan_id,
+            offset=ready.resume.offset,
+            has_round=ready.resume.has_round,
+        )
+
+    requires_samples = needs_samples or bool(ready.held_out)
     return ReadyClaims(
-        _parse_counts("samples", ready.samples, devices, needs_samples or bool(ready.held_out)),
-        _parse_counts("held_out", ready.held_out, devices, is_required=False),
-        tuple(_parse_scales(each, columns) for each in ready.scales),
-        Arithmetic(ready.arithmetic_sha256, ready.build),
-        ready.audited,
-        ready.model_id if ready.HasField("model_id") else None,
-        ready.adds_noise,
-        resume if ready.HasField("resume") else None,
+        samples=_parse_counts("samples", ready.samples, devices, is_required=requires_samples),
+        held_out=_parse_counts("held_out", ready.held_out, devices, is_required=False),
+        scales=tuple(_parse_scales(encoded, columns) for encoded in ready.scales),
+        arithmetic=Arithmetic(ready.arithmetic_sha256, ready.build),
+        audited=ready.audited,
+        model_id=ready.model_id if ready.HasField("model_id") else None,
+        adds_noise=ready.adds_noise,
+        resume=resume,
     )
 
 
@@ -139,20 +163,24 @@ def _parse_counts(
 
 
 def _parse_scales(data: bytes, columns: int) -> Scales | None:
+    """Decode the float64 mean and standard deviation of each column; None if `data` is empty."""
     if not data:
         return None
     require_size("Ready.scales", len(data), 16 * columns, unit="bytes per device")
     numbers = np.frombuffer(data, "<f8").reshape(2, columns)
-    if not (np.abs(numbers) <= _MAX_SCALE).all() or numbers[1].min() < 0:
+    means, deviations = numbers
+    is_in_range = (np.abs(numbers) <= _MAX_SCALE).all()  # false for NaN
+    if not is_in_range or deviations.min() < 0:
         message = "Ready.scales has a negative standard deviation or a magnitude above 1e100"
         code: ErrorCode = "invalid-value" if np.isfinite(numbers).all() else "not-finite"
         raise MessageError(message, key="Ready.scales", code=code)
-    return Scales(*numbers)
+    return Scales(means, deviations)
 
 
 def encode_join(
     devices: Sequence[int], process_key: bytes = b"", *, wants_model: bool = False
 ) -> bytes:
+    """Serialize the first message of a stream. Without `devices`, the certificate selects them."""
     join = pb.Join(
         device_ids=devices, protocol=PROTOCOL, process_key=process_key, wants_model=wants_model
     )
@@ -160,10 +188,11 @@ def encode_join(
 
 
 def encode_ready(claims: ReadyClaims) -> bytes:
+    """Serialize a Ready; raises ConfigError if the standardization statistics are too large."""
     ready = pb.Ready(
         samples=claims.samples,
         held_out=claims.held_out,
-        scales=[np.array(each or (), "<f8").tobytes() for each in claims.scales],
+        scales=[np.array(scales or (), "<f8").tobytes() for scales in claims.scales],
         arithmetic_sha256=claims.arithmetic.fingerprint,
         build=claims.arithmetic.build,
         audited=claims.audited,
@@ -181,6 +210,7 @@ def encode_ready(claims: ReadyClaims) -> bytes:
 
 
 def encode_checkpoints(rounds: Iterable[int]) -> bytes:
+    """Serialize the announcement of the rounds from which the server can resume."""
     checkpoints = pb.Checkpoints(rounds=sorted(rounds))
     return pb.TrainResponse(checkpoints=checkpoints).SerializeToString()
 
@@ -190,6 +220,7 @@ def encode_finished(rounds: int) -> bytes:
 
 
 def encode_rejection(round: int, slot: int | None, status: Status, reason: str) -> bytes:
+    """Serialize a Rejection; `slot` is None if it does not concern one particular device."""
     rejection = pb.Rejection(round=round, slot=slot, status=status, reason=reason)
     return pb.TrainResponse(rejection=rejection).SerializeToString()
 
@@ -211,11 +242,14 @@ def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
     Raises ValueError as `check_metrics` does, and ConfigError if the Report exceeds gRPC's limit.
     """
     report = pb.Report(round=round)
-    for slot, of_device in enumerate(metrics):
-        check_metrics(of_device)
-        kept = {name: float(x) for name, x in of_device.items() if math.isfinite(x)}
-        if kept:
-            report.parts.add(slot=slot, names=kept.keys(), values=kept.values())
+    for slot, device_metrics in enumerate(metrics):
+        check_metrics(device_metrics)
+        finite = {
+            name: float(value) for name, value in device_metrics.items() if math.isfinite(value)
+        }
+        if finite:
+            report.parts.add(slot=slot, names=finite.keys(), values=finite.values())
+
     data = pb.TrainRequest(report=report).SerializeToString()
     if len(data) > MAX_MESSAGE_BYTES:
         problem = f"the metrics take {len(data):,} bytes, but the limit is {MAX_MESSAGE_BYTES:,}"
@@ -233,15 +267,19 @@ def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, Sit
     report = parse_event(data, "report", report_bound(len(stream))).report
     round = report.round
     parts = report.parts
-    if len({part.slot for part in parts if part.slot < len(stream)}) < len(parts):
+    valid_slots = {part.slot for part in parts if part.slot < len(stream)}
+    if len(valid_slots) < len(parts):
         message = f"the parts of a Report must have distinct slots below {len(stream)}"
         raise MessageError(message, key="parts")
-    return round, {stream[part.slot]: SiteReport(round, _parse_metrics(part)) for part in parts}
+
+    by_device = {stream[part.slot]: SiteReport(round, _parse_metrics(part)) for part in parts}
+    return round, by_device
 
 
 def _parse_metrics(part: pb.DeviceReport) -> dict[str, float]:
     metrics = dict(zip(part.names, part.values, strict=False))
-    if not 0 < len(metrics) == len(part.names) == len(part.values):
+    is_one_to_one = len(metrics) == len(part.names) == len(part.values)
+    if not metrics or not is_one_to_one:
         message = "a DeviceReport must have one or more distinct names, and one value for each"
         raise MessageError(message, key="names")
     try:

@@ -32,7 +32,17 @@ _SHORT_PIECE_BYTES = 2**10
 
 M = TypeVar("M", bound=Message)
 _Event = type[pb.TrainRequest] | type[pb.TrainResponse]
-_VARINT, _LENGTH_DELIMITED, _FIXED32 = 0, 2, 5  # protobuf's wire types
+
+# A protobuf tag has the wire type in its low bits, and the field number in the remaining bits.
+_WIRE_TYPE_BITS = 3
+_WIRE_TYPE_MASK = 0b111
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+_FIXED32 = 5
+# Each byte of a varint has seven bits of the number, and a flag that is set if more bytes follow.
+_VARINT_VALUE_MASK = 0x7F
+VARINT_CONTINUES = 0x80
+_MAX_VARINT_BYTES = 5
 _VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the smallest varints of 1 to 5 bytes
 
 
@@ -40,10 +50,11 @@ def split_message(
     event: _Event, plan_id: int, pieces: list[Buffer], offset: int = 0
 ) -> Iterator[list[Buffer]]:
     """Yield the pieces of a small message, or of each chunk of a large one from `offset` on."""
-    if (size := total_size(pieces)) < _SHORT_PIECE_BYTES * len(pieces):
+    size = total_size(pieces)
+    if size < _SHORT_PIECE_BYTES * len(pieces):
         pieces = [b"".join(pieces)]
     for start, end in chunk_bounds(size, offset):
-        yield encode_chunk(event, plan_id, pieces, start, end)
+        yield encode_chunk(event, plan_id, pieces, start=start, end=end)
 
 
 def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tuple[int, int]]:
@@ -54,14 +65,16 @@ def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tup
     if not 0 <= offset < size:
         raise ValueError(f"offset {offset} is not within a message of {size} bytes")
     step = chunk_size(size, receivers)
-    first_end = -(-(offset + MIN_CHUNK_BYTES) // step) * step
+    earliest_end = offset + MIN_CHUNK_BYTES
+    first_end = (earliest_end + step - 1) // step * step  # rounded up to a multiple of `step`
     return pairwise([offset, *range(first_end, size, step), size])
 
 
 def chunk_size(size: int, receivers: int = 1) -> int:
     """A power of two from 64 KiB to 1 MiB; above 64 KiB only for messages of 8 MiB or more."""
     wanted = min(size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES)
-    return 1 << max(wanted, SMALL_CHUNK_BYTES).bit_length() - 1
+    exponent = max(wanted, SMALL_CHUNK_BYTES).bit_length() - 1
+    return 1 << exponent
 
 
 def encode_chunk(
@@ -69,10 +82,10 @@ def encode_chunk(
 ) -> list[Buffer]:
     """The Chunk with this byte range of a message, or the message itself if that is all of it."""
     is_last = end == total_size(pieces)
-    if is_last and not start:
+    if is_last and start == 0:
         return pieces
     head = pb.Chunk(plan_id=plan_id, offset=start, last=is_last).SerializeToString()
-    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, [*_window(pieces, start, end)])
+    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, list(_window(pieces, start, end)))
     return as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
 
 
@@ -87,36 +100,63 @@ def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
     return [field_head(number, total_size(pieces)), *pieces]
 
 
-def split_field(message: memoryview, number: int, most: int) -> tuple[bytes, list[memoryview]]:
+def split_field(
+    message: memoryview, number: int, max_fields: int
+) -> tuple[bytes, list[memoryview]]:
     """Split a serialized message into its other fields, and views of the fields with this number.
 
-    Raises ValueError if the message is malformed, has more than `most` fields, or has a field that
-    this protocol does not use. The caller then falls back to protobuf's parser.
+    Raises:
+        ValueError: The message is malformed, has more than `max_fields` fields, or has a field
+            that this protocol does not use. The caller then falls back to protobuf's parser.
     """
-    others = list[memoryview]()
-    found = list[memoryview]()
+    wanted_tag = _length_delimited_tag(number)
+    others: list[memoryview] = []
+    matches: list[memoryview] = []
     end = 0
-    while (start := end) < len(message) and len(others) + len(found) < most:
-        tag = message[start]
-        if tag >= 0x80 or (kind := tag & 7) not in (_VARINT, _LENGTH_DELIMITED, _FIXED32):
-            raise ValueError(f"tag {tag}")
-        size, first = (4, start + 1) if kind == _FIXED32 else read_varint(message, start + 1)
-        end = first if kind == _VARINT else first + size
-        if tag == number << 3 | _LENGTH_DELIMITED:
-            found.append(message[first:end])
+    while end < len(message) and len(others) + len(matches) < max_fields:
+        start = end
+        value_start, end = _value_bounds(message, start)
+        if message[start] == wanted_tag:
+            matches.append(message[value_start:end])
         else:
             others.append(message[start:end])
+
     if end != len(message):
         raise ValueError(f"fields of {end} bytes in a message of {len(message)}")
-    return b"".join(others), found
+    return b"".join(others), matches
+
+
+def _value_bounds(message: memoryview, start: int) -> tuple[int, int]:
+    """The start and end of the value of the field whose one-byte tag is at `start`."""
+    tag = message[start]
+    wire_type = tag & _WIRE_TYPE_MASK
+    if tag >= VARINT_CONTINUES or wire_type not in (_VARINT, _LENGTH_DELIMITED, _FIXED32):
+        raise ValueError(f"tag {tag}")
+
+    after_tag = start + 1
+    if wire_type == _FIXED32:
+        return after_tag, after_tag + 4
+    number, after_varint = read_varint(message, after_tag)
+    if wire_type == _VARINT:
+        return after_tag, after_varint
+    return after_varint, after_varint + number
+
+
+def field_number(tag: int) -> int:
+    """The field number in a one-byte tag."""
+    return tag >> _WIRE_TYPE_BITS
+
+
+def _length_delimited_tag(number: int) -> int:
+    return (number << _WIRE_TYPE_BITS) | _LENGTH_DELIMITED
 
 
 def read_varint(data: memoryview, start: int) -> tuple[int, int]:
     """Read a varint of at most five bytes; return its value and the offset after it."""
     number = 0
-    for position, byte in enumerate(data[start : start + 5]):
-        number |= (byte & 0x7F) << 7 * position
-        if byte < 0x80:
+    for position, byte in enumerate(data[start : start + _MAX_VARINT_BYTES]):
+        number |= (byte & _VARINT_VALUE_MASK) << (7 * position)
+        if byte < VARINT_CONTINUES:
             return number, start + position + 1
     raise ValueError(f"no varint at offset {start}")
 
@@ -124,7 +164,7 @@ def read_varint(data: memoryview, start: int) -> tuple[int, int]:
 @lru_cache(maxsize=2**12)  # most messages of a round have the same few sizes
 def field_head(number: int, size: int) -> bytes:
     """The tag and length before a field of `size` bytes."""
-    return varint(number << 3 | _LENGTH_DELIMITED) + varint(size)
+    return varint(_length_delimited_tag(number)) + varint(size)
 
 
 def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
@@ -147,17 +187,20 @@ def parse(kind: type[M], data: Buffer) -> M:
 def starts_with_event(request: Buffer, event: str) -> bool:
     """Return True if a serialized TrainRequest starts with this event, such as "report"."""
     number = pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number
-    return request[:1] == field_head(number, 0)[:1]
+    tag = field_head(number, 0)[:1]
+    return request[:1] == tag
 
 
-def require_size(field: str, found: int, *allowed: int, unit: str = "bytes") -> None:
+def require_size(field: str, actual: int, *allowed: int, unit: str = "bytes") -> None:
     """Raise MessageError unless a field of a message has one of the allowed sizes."""
-    if found not in allowed:
-        message = f"{field} must have {' or '.join(map(str, allowed))} {unit}, but has {found}"
+    if actual not in allowed:
+        choices = " or ".join(str(size) for size in allowed)
+        message = f"{field} must have {choices} {unit}, but has {actual}"
         raise MessageError(message, key=field, code="wrong-size")
 
 
 def too_large(size: int, limit: int) -> MessageError:
+    """The error for a message of `size` bytes that exceeds its limit."""
     message = f"the message has {size} bytes, but the limit is {limit}"
     return MessageError(message, Status.RESOURCE_EXHAUSTED, code="wrong-size")
 
@@ -167,14 +210,16 @@ def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryvi
     for piece in pieces:
         if start < len(piece) and end > 0:
             yield memoryview(piece)[max(start, 0) : end]
-        start = start - len(piece)
-        end = end - len(piece)
+        # Make the range relative to the next piece.
+        start -= len(piece)
+        end -= len(piece)
 
 
 def varint(number: int) -> bytes:
+    """Encode a non-negative integer as a protobuf varint."""
     encoded = bytearray()
-    while number >= 0x80:
-        encoded.append(number & 0x7F | 0x80)
+    while number >= VARINT_CONTINUES:
+        encoded.append((number & _VARINT_VALUE_MASK) | VARINT_CONTINUES)
         number >>= 7
     encoded.append(number)
     return bytes(encoded)

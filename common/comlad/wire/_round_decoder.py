@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -26,7 +26,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Assembly, Chunk, view_chunk
 from comlad.wire._control import parse_response
-from comlad.wire._pieces import field_head, parse, require_size
+from comlad.wire._pieces import VARINT_CONTINUES, field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
 _Notice = pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished
@@ -34,11 +34,23 @@ Event = Assignment | _Notice
 _Model = NDArray[Any]
 
 # The types in which models are sent.
-_TYPES: dict[str, np.dtype[Any]] = {f"float{8 * size}": np.dtype(f"<f{size}") for size in (8, 4, 2)}
+_TYPES: dict[str, np.dtype[Any]] = {
+    "float64": np.dtype("<f8"),
+    "float32": np.dtype("<f4"),
+    "float16": np.dtype("<f2"),
+}
 _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
 _CHUNK_FIELD = pb.TrainResponse.CHUNK_FIELD_NUMBER
 # Enough for the tags and lengths of a Round and its model.
 _HEAD_BYTES = 12
+
+
+class _ModelField(NamedTuple):
+    """The location of the model in a serialized TrainResponse."""
+
+    tag_offset: int
+    data_offset: int
+    dtype: np.dtype[Any]
 
 
 class RoundDecoder:
@@ -60,17 +72,18 @@ class RoundDecoder:
         self._dimension = welcome.dimension
         self._dtype = np.dtype(dtype)
         self._device_count = welcome.device_count
-        self._devices = len(welcome.devices)
+        self._slot_count = len(welcome.devices)
         self._identity = np.arange(welcome.device_count)
         self._identity.flags.writeable = False  # all rounds share it
-        self._load = welcome.coding.subsets(np.zeros(1, np.intp), self._identity).shape[1]
+        first_task = np.zeros(1, np.intp)
+        self._subsets_per_task = welcome.coding.subsets(first_task, self._identity).shape[1]
         self._index_type = index_type(welcome.device_count)
         self._mask_scope = mask_scope(welcome.compressor)
         self._has_state = welcome.device_state.on_devices
         # The tag and length of a model in each type.
         self._model_heads = [
-            (field_head(MODEL_FIELDS[name], sent.itemsize * self._dimension), sent)
-            for name, sent in _TYPES.items()
+            (field_head(MODEL_FIELDS[name], sent_type.itemsize * self._dimension), sent_type)
+            for name, sent_type in _TYPES.items()
         ]
         self._assembly: Assembly | None = None  # the incomplete Round
         self._previous: Assignment | None = None  # the last round on the stream
@@ -78,37 +91,46 @@ class RoundDecoder:
     @property
     def max_bytes(self) -> int:
         """The maximum size in bytes of a message with a Round."""
-        # Each device may be sent a slot, N subsets, a task, a mask key and its last accepted reply.
-        own = 4 * self._device_count + 45
-        model = 8 * self._dimension + self._buffers.nbytes
-        return model + 4 * self._device_count + self._devices * own + 256
+        subset_bytes = 4 * self._device_count  # a permutation, or up to N subsets of one task
+        # Each device may also be sent a slot, a task, a mask key and its last accepted reply.
+        device_bytes = subset_bytes + 45
+        model_bytes = 8 * self._dimension + self._buffers.nbytes
+        framing_bytes = 256
+        return model_bytes + subset_bytes + self._slot_count * device_bytes + framing_bytes
 
     @property
     def incomplete(self) -> pb.Resume | None:
         """The plan and the bytes so far of a Round whose last chunk has not arrived."""
-        assembly = self._assembly
-        return pb.Resume(plan_id=assembly.plan_id, offset=assembly.size) if assembly else None
+        if self._assembly is None:
+            return None
+        return pb.Resume(plan_id=self._assembly.plan_id, offset=self._assembly.size)
 
     @property
     def progress(self) -> tuple[int, int]:
         """The bytes so far of an incomplete Round, and the total that it claims to have."""
-        assembly = self._assembly
-        return (0, 0) if assembly is None else (assembly.size, assembly.claimed_size)
+        if self._assembly is None:
+            return 0, 0
+        return self._assembly.size, self._assembly.claimed_size
 
     def decode(self, data: bytes) -> Event | None:
         """Decode a message, or raise MessageError; returns None for every chunk except the last."""
-        chunk = view_chunk(data, _CHUNK_FIELD)
-        message, model = self._parse(data) if chunk is None else (chunk, None)
+        message: object = view_chunk(data, _CHUNK_FIELD)
+        model = None
+        if message is None:
+            message, model = self._parse(data)
         if isinstance(message, Chunk):
-            if (whole := self._add(message)) is None:
+            whole = self._add(message)
+            if whole is None:
                 return None
             message, model = self._parse(whole)
+
         if isinstance(message, _Notice):
             return message
         if not isinstance(message, pb.Round):
-            found = "empty" if message is None else type(message).__name__
-            reason = f"unexpected {found} message during a run"
+            kind = "empty" if message is None else type(message).__name__
+            reason = f"unexpected {kind} message during a run"
             raise MessageError(reason, key="event", code="unexpected")
+
         self._previous = self._decode_round(message, model)
         if self._copy is not None:
             self._copy.keep(self._previous.model, message)
@@ -116,13 +138,16 @@ class RoundDecoder:
 
     def _add(self, chunk: Chunk) -> memoryview | None:
         """Add a chunk. A first one replaces an incomplete Round, which the server has abandoned."""
-        if not chunk.offset and self._model_start(chunk.data) is not None:
+        is_first = chunk.offset == 0
+        if is_first and self._find_model(chunk.data) is not None:
             self._previous = None  # lets the new model reuse the previous model's memory
-        if self._assembly is None or not chunk.offset:
+        if is_first or self._assembly is None:
             # Two field headers precede the model, the Round's and its own, usually of equal size.
-            aligned = 2 * len(self._model_heads[0][0])
-            self._assembly = Assembly(chunk.plan_id, self.max_bytes, aligned)
-        if (whole := self._assembly.add(chunk)) is not None:
+            model_head, _ = self._model_heads[0]
+            self._assembly = Assembly(chunk.plan_id, self.max_bytes, aligned=2 * len(model_head))
+
+        whole = self._assembly.add(chunk)
+        if whole is not None:
             self._assembly = None
         return whole
 
@@ -131,74 +156,108 @@ class RoundDecoder:
 
         An aligned model is returned as a view, whereas protobuf would copy it twice.
         """
-        if (found := self._model_start(data)) is not None:
-            head, start, dtype = found
-            end = start + dtype.itemsize * self._dimension
-            if end <= len(data) and data[:head] == field_head(_ROUND_FIELD, len(data) - head):
-                model = np.frombuffer(data, dtype, self._dimension, start)
+        field = self._find_model(data)
+        if field is not None:
+            end = field.data_offset + field.dtype.itemsize * self._dimension
+            round_head = field_head(_ROUND_FIELD, len(data) - field.tag_offset)
+            is_only_round = data[: field.tag_offset] == round_head
+            if is_only_round and end <= len(data):
+                model = np.frombuffer(
+                    data, field.dtype, count=self._dimension, offset=field.data_offset
+                )
                 if not model.flags.aligned:
                     model = model.copy()
                 model.flags.writeable = False
                 return parse(pb.Round, data[end:]), model
+
         response = parse_response(data)
         event = response.WhichOneof("event")
-        return getattr(response, event) if event else None, None
+        if event is None:
+            return None, None
+        return getattr(response, event), None
 
-    def _model_start(self, data: bytes | memoryview) -> tuple[int, int, np.dtype[Any]] | None:
-        """The field offset, data offset and dtype of the model, if it is the first field."""
+    def _find_model(self, data: bytes | memoryview) -> _ModelField | None:
+        """Locate the model, if it is the first field of the message's event."""
         heads = bytes(data[:_HEAD_BYTES])
-        # Skip the Round's one-byte tag and its varint length, whose last byte is below 128.
-        field = next((i + 1 for i in range(1, len(heads)) if heads[i] < 0x80), 0)
+        # Skip the Round's one-byte tag and its length, which is a varint.
+        last_length_byte = 1
+        while last_length_byte < len(heads) and heads[last_length_byte] >= VARINT_CONTINUES:
+            last_length_byte += 1
+        tag_offset = last_length_byte + 1
+
         for head, dtype in self._model_heads:
-            if field and heads.startswith(head, field):
-                return field, field + len(head), dtype
+            if heads.startswith(head, tag_offset):
+                return _ModelField(tag_offset, tag_offset + len(head), dtype)
         return None
 
     def _decode_round(self, message: pb.Round, model: _Model | None) -> Assignment:
-        tasks = message.tasks[:]
-        slots = message.slots[:]
-        devices = self._devices
-        if slots:
-            is_ascending = all(slot < following for slot, following in pairwise(slots))
-            if not is_ascending or len(slots) >= devices or slots[-1] >= devices:
-                raise _invalid("slots", f"must be an ascending, proper subset of {devices} slots")
-            devices = len(slots)
-        require_size("Round.tasks", len(tasks), devices, unit="entries")
-        if (last := max(tasks)) >= self._device_count:
-            raise _invalid("tasks", f"must be below {self._device_count}, but contains {last}")
-        permutation = subsets = None
-        order = message.permutation
-        own = message.subsets
-        if own and order:
+        """Validate a Round. `model` is set if `_parse` has already taken it out of the message."""
+        slots = self._decode_slots(message)
+        participants = self._slot_count if slots is None else len(slots)
+        tasks = self._decode_tasks(message, participants)
+
+        permutation = None
+        subsets = None
+        if message.subsets and message.permutation:
             raise _invalid("subsets", "cannot be combined with a permutation")
-        if own:
-            subsets = self._decode_subsets(own, devices)
+        if message.subsets:
+            subsets = self._decode_subsets(message.subsets, participants)
+        elif message.permutation:
+            permutation = self._decode_permutation(message.permutation)
         else:
-            permutation = self._decode_permutation(order) if order else self._identity
-        common = message.common_mask_key
-        keys = message.mask_keys
-        scope = self._mask_scope
-        require_size("Round.common_mask_key", len(common), MASK_KEY_BYTES * (scope == "round"))
-        require_size("Round.mask_keys", len(keys), MASK_KEY_BYTES * devices * (scope == "device"))
+            permutation = self._identity
+        self._check_mask_keys(message, participants)
+
         if model is None:
             model = self._decode_model(message)
         elif message.WhichOneof("model") is not None:
             raise _invalid("model", "is set twice")
+        if model.dtype != self._dtype:
+            model = model.astype(self._dtype)
+
+        last_accepted = None
+        if self._has_state:
+            last_accepted = self._decode_last_accepted(message, participants)
         return Assignment(
-            message.round,
-            message.plan_id,
-            model if model.dtype == self._dtype else model.astype(self._dtype),
-            permutation,
-            np.array(tasks, np.intp),
-            subsets,
-            common,
-            split_keys(keys),
-            message.full_round,
-            self._decode_last_accepted(message, devices) if self._has_state else None,
-            tuple(slots) or None,
+            round=message.round,
+            plan_id=message.plan_id,
+            model=model,
+            permutation=permutation,
+            tasks=tasks,
+            subsets=subsets,
+            common_mask_key=message.common_mask_key,
+            mask_keys=split_keys(message.mask_keys),
+            full_round=message.full_round,
+            last_accepted=last_accepted,
+            slots=slots,
             max_staleness=message.max_staleness,
             buffers=read_buffers(message.buffers, self._buffers),
         )
+
+    def _decode_slots(self, message: pb.Round) -> tuple[int, ...] | None:
+        """The slots of the participating devices; None if all participate."""
+        if not message.slots:
+            return None
+        slots = tuple(message.slots)
+        count = self._slot_count
+        is_ascending = all(slot < following for slot, following in pairwise(slots))
+        if not is_ascending or len(slots) >= count or slots[-1] >= count:
+            raise _invalid("slots", f"must be an ascending, proper subset of {count} slots")
+        return slots
+
+    def _decode_tasks(self, message: pb.Round, participants: int) -> NDArray[np.intp]:
+        tasks = message.tasks[:]
+        require_size("Round.tasks", len(tasks), participants, unit="entries")
+        highest = max(tasks)
+        if highest >= self._device_count:
+            raise _invalid("tasks", f"must be below {self._device_count}, but contains {highest}")
+        return np.array(tasks, np.intp)
+
+    def _check_mask_keys(self, message: pb.Round, participants: int) -> None:
+        common_bytes = MASK_KEY_BYTES if self._mask_scope == "round" else 0
+        require_size("Round.common_mask_key", len(message.common_mask_key), common_bytes)
+        device_bytes = MASK_KEY_BYTES if self._mask_scope == "device" else 0
+        require_size("Round.mask_keys", len(message.mask_keys), participants * device_bytes)
 
     def _decode_model(self, message: pb.Round) -> _Model:
         field = message.WhichOneof("model") or "model_float64"
@@ -220,8 +279,8 @@ class RoundDecoder:
         kind = change.WhichOneof("values") or "float64"
         data = getattr(change, kind)
         dtype = _TYPES[kind]
-        count, rest = divmod(len(data), dtype.itemsize)
-        if rest or count > self._dimension:
+        count, extra_bytes = divmod(len(data), dtype.itemsize)
+        if extra_bytes or count > self._dimension:
             raise _invalid("model_change", f"must have at most {self._dimension} {kind} values")
         changed = decode_indices(change.indices, count, self._dimension)
         return patched(previous.model, changed, np.frombuffer(data, dtype))
@@ -235,11 +294,12 @@ class RoundDecoder:
 
     def _decode_subsets(self, data: bytes, rows: int) -> NDArray[np.intp]:
         count = self._device_count
-        load = self._load
+        load = self._subsets_per_task
         require_size("Round.subsets", len(data), rows * load * self._index_type.itemsize)
         subsets = np.frombuffer(data, self._index_type).reshape(rows, load).astype(np.intp)
         ordered = np.sort(subsets, axis=1)
-        if ordered.max() >= count or (ordered[:, 1:] == ordered[:, :-1]).any():
+        has_repeats = (ordered[:, 1:] == ordered[:, :-1]).any()
+        if ordered.max() >= count or has_repeats:
             raise _invalid("subsets", f"must be below {count}, and distinct within each task")
         return subsets
 
@@ -250,7 +310,10 @@ class RoundDecoder:
         require_size("Round.state_checksums", len(checksums), devices, unit="entries")
         if max(rounds) > message.round:
             raise _invalid("last_accepted", f"must not exceed the current round ({message.round})")
-        return tuple(map(LastAccepted, rounds, checksums))
+        return tuple(
+            LastAccepted(next_round, checksum)
+            for next_round, checksum in zip(rounds, checksums, strict=True)
+        )
 
 
 class ModelMismatchError(MessageError):
@@ -261,14 +324,16 @@ class ModelCopy:
     """The model w of a device process in a run with [downlink] bits. It survives reconnects.
 
     If Welcome has the seed of x_0, the device computes x_0 itself from `objective`. Otherwise it
-    begins with `own`, the weights of its training script, which save a download if they equal x_0.
+    begins with the weights of its training script, which save a download if they equal x_0.
     """
 
-    def __init__(self, welcome: Welcome, objective: Objective, own: _Model | None = None) -> None:
+    def __init__(
+        self, welcome: Welcome, objective: Objective, script_weights: _Model | None = None
+    ) -> None:
         self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
         self._compressor = welcome.compressor
         self._dimension = welcome.dimension
-        self._model = own
+        self._model = script_weights
         if welcome.initial_key:
             # A custom `initial` may need the server's data. In that case the server sends x_0.
             with suppress(Exception):
@@ -292,31 +357,41 @@ class ModelCopy:
         if len(message.updates) > MAX_UPDATES:
             reason = f"expected at most {MAX_UPDATES} model updates, but got {len(message.updates)}"
             raise MessageError(reason, key="updates", code="wrong-size")
+
         for update in message.updates:
             model = add_change(model, self._read(update))
-        if message.HasField("crc32") and (own := model_checksum(model)) != message.crc32:
-            self._model = None
-            self.id = 0
-            reason = f"the model's checksum is {own:08x}, but the server's is {message.crc32:08x}"
-            raise ModelMismatchError(reason, key="crc32", code="mismatch")
+        if message.HasField("crc32"):
+            self._verify(model, message.crc32)
         return model
 
+    def _verify(self, model: _Model, expected: int) -> None:
+        """Discard the copy and raise ModelMismatchError unless the model has this checksum."""
+        actual = model_checksum(model)
+        if actual != expected:
+            self._model = None
+            self.id = 0
+            reason = f"the model's checksum is {actual:08x}, but the server's is {expected:08x}"
+            raise ModelMismatchError(reason, key="crc32", code="mismatch")
+
     def _read(self, update: pb.ModelUpdate) -> Payload:
-        code = update.indices
-        key = update.mask_key
+        index_bytes = update.indices
+        mask_key = update.mask_key
         dimension = self._dimension
-        kept = None
         if not 1 <= update.count <= dimension:
             reason = f"a model update must have 1 to {dimension} values, but has {update.count}"
             raise MessageError(reason, key="count")
-        if key:
-            has_mask = mask_scope(self._compressor) == "round" and not code
-            require_size("ModelUpdate.mask_key", len(key), MASK_KEY_BYTES * has_mask)
-            kept = mask_for(self._compressor, dimension, key)
-        elif code:
-            kept = decode_indices(code, update.count, dimension)
+
+        indices = None
+        if mask_key:
+            allows_key = mask_scope(self._compressor) == "round" and not index_bytes
+            key_bytes = MASK_KEY_BYTES if allows_key else 0
+            require_size("ModelUpdate.mask_key", len(mask_key), key_bytes)
+            indices = mask_for(self._compressor, dimension, mask_key)
+        elif index_bytes:
+            indices = decode_indices(index_bytes, update.count, dimension)
+
         change = self._quantizer.read(update.values, b"", update.count, None)
-        change.indices = kept
+        change.indices = indices
         change.check(dimension)
         if not np.isfinite(change.values).all():
             raise MessageError("a model update is not finite", key="values", code="not-finite")

@@ -6,10 +6,11 @@ a Rejection; no message can raise an exception there.
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from itertools import count, product
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -29,6 +30,7 @@ from comlad.wire._pieces import (
     split_message,
     starts_with_event,
     total_size,
+    varint,
 )
 
 logger = logging.getLogger(__name__)
@@ -37,8 +39,6 @@ logger = logging.getLogger(__name__)
 _Stream = tuple[int, ...]
 # Payloads by device id, with None for a device that does not reply.
 _Payloads = Sequence[Payload | None]
-# A Reply, and the slot, values, indices, steps and buffers of each part.
-_Parsed = tuple[pb.Reply, list[tuple[int, Buffer, bytes, int, bytes]]]
 
 # From this many bytes per device, locating the values is faster than copying them.
 _LONG_BYTES = 2**17
@@ -48,6 +48,28 @@ _FRAMING = 64
 _EMPTY_REPLY_BYTES = 13
 # gRPC always accepts this size, so that `Inbox` can explain why a slightly oversized message fails.
 _MIN_TRANSPORT_BOUND = 2**16
+
+
+class _ReplyPart(NamedTuple):
+    """The fields of a DevicePart. `values` may be a view of the received message."""
+
+    slot: int
+    values: Buffer
+    indices: bytes
+    steps: int
+    buffers: bytes
+
+
+class _PayloadSizes(NamedTuple):
+    """The arguments of `part_size` that follow from a payload."""
+
+    values: int
+    indices: int
+    steps: int
+    buffers: int
+
+
+_Parsed = tuple[pb.Reply, list[_ReplyPart]]
 
 
 class Inbox:
@@ -64,59 +86,80 @@ class Inbox:
         """Receive a message from a stream, and return the serialized Rejections to send back."""
         sizes: list[MessagePart] = []
         try:
-            if (parsed := self._parse(stream, data)) is None:
+            parsed = self._parse(stream, data)
+            if parsed is None:
                 return []
             reply, parts = parsed
-            own = [part for part in parts if part[0] < len(stream)]  # any other slot is stray
-            for slot, values, indices, steps, buffers in own:
+            known_parts = [part for part in parts if part.slot < len(stream)]
+            for slot, values, indices, steps, buffers in known_parts:
                 sizes.append(part_size(slot, len(values), len(indices), steps, len(buffers)))
             self._check_plan(stream, reply)
         except Exception as error:
-            return [self._reject(stream, None, error)]
+            return [self._reject(stream, slot=None, error=error)]
         finally:
             self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
         del reply, parsed  # free the parsed copy of a large update
-        replies = [(stream[slot], values, indices) for slot, values, indices, *_ in own]
-        failed = self.replies.accept_all(replies, [p[3] for p in own], [p[4] for p in own])
-        rejections = [self._reject(stream, own[i][0], error) for i, error in failed.items()]
-        for slot, *_ in parts:
-            if slot >= len(stream):
-                reason = f"there is no slot {slot}: the stream has {len(stream)} devices"
+
+        errors = self.replies.accept_all(
+            [(stream[part.slot], part.values, part.indices) for part in known_parts],
+            steps=[part.steps for part in known_parts],
+            buffers=[part.buffers for part in known_parts],
+        )
+        rejections = [
+            self._reject(stream, known_parts[position].slot, error)
+            for position, error in errors.items()
+        ]
+
+        for part in parts:
+            if part.slot >= len(stream):
+                reason = f"there is no slot {part.slot}: the stream has {len(stream)} devices"
                 stray = StrayError(reason, Status.NOT_FOUND, key="slot")
-                rejections.append(self._reject(stream, slot, stray))
+                rejections.append(self._reject(stream, part.slot, stray))
         return rejections
 
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
         bound = self._bound(stream)
         if _LONG_BYTES <= len(data) <= bound:
-            if not is_joined and (chunk := view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)):
-                return self._join(stream, chunk, bound)
+            if not is_joined:
+                chunk = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
+                if chunk is not None:
+                    return self._join(stream, chunk, bound)
+
             # A view keeps its whole message in memory, so allow only one per stream and round.
             is_first = not self.replies.cohort.any_replied(stream)
-            may_view = is_first and len(data) >= _LONG_BYTES * len(stream)
-            if may_view and (viewed := view_reply(data, len(stream))) is not None:
-                return _with_parts(*viewed)
+            if is_first and len(data) >= _LONG_BYTES * len(stream):
+                viewed = view_reply(data, len(stream))
+                if viewed is not None:
+                    reply, values = viewed
+                    return _with_parts(reply, values)
+
         request = parse_request(data, bound)
         if request.HasField("chunk") and not is_joined:
             return self._join(stream, request.chunk, bound)
         if not request.HasField("reply"):
             raise MessageError("expected a Reply after Ready", key="event", code="unexpected")
-        if (count := len(request.reply.parts)) > _max_rejections(stream):
+
+        part_count = len(request.reply.parts)
+        if part_count > _max_rejections(stream):
             # Parsing this used a lot of memory, so do not let the stream repeat it in this round.
             self._rejections[stream] += _max_rejections(stream)
-            reason = f"the Reply has {count} parts, but must have at most {len(stream)}"
+            reason = f"the Reply has {part_count} parts, but must have at most {len(stream)}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
         return _with_parts(request.reply, [part.values for part in request.reply.parts])
 
     def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
+        """Add a chunk to the stream's reply, and parse the reply if it is now complete."""
         plan_id = self.replies.plan_of(*stream).plan_id
-        is_first = chunk.plan_id == plan_id and not chunk.offset
+        is_first = chunk.plan_id == plan_id and chunk.offset == 0
         if is_first and self.replies.cohort.all_replied(stream):
             self.uploads.fail(stream)  # before it allocates memory
             raise self.replies.not_expected(stream[0])
-        whole = self.uploads.add(stream, chunk, plan_id, bound)
-        return None if whole is None else self._parse(stream, whole, is_joined=True)
+
+        whole = self.uploads.add(stream, chunk, plan_id=plan_id, max_bytes=bound)
+        if whole is None:
+            return None
+        return self._parse(stream, whole, is_joined=True)
 
     def _check_plan(self, stream: _Stream, reply: pb.Reply) -> None:
         plan = self.replies.plan_of(*stream)
@@ -134,14 +177,19 @@ class Inbox:
             logger.error("failed to process the reply of device %d", device, exc_info=error)
             reason = f"internal server error: {describe_exception(error)}"
             error = MessageError(reason, Status.INTERNAL, code="failed")
+
         if isinstance(error, StrayError):
             self.replies.stray.append((stream[0], str(error)))
             slot = None
         else:
-            for device in stream if slot is None else (stream[slot],):
+            devices = stream if slot is None else (stream[slot],)
+            for device in devices:
                 self.replies.reject(device, error)
+
         self._rejections[stream] += 1
-        rejection = encode_rejection(self.replies.plan.round, slot, error.status, str(error))
+        rejection = encode_rejection(
+            round=self.replies.plan.round, slot=slot, status=error.status, reason=str(error)
+        )
         self._byte_count.add_message(Direction.DOWN, [stream], len(rejection))
         return rejection
 
@@ -154,35 +202,62 @@ class Inbox:
     def receive_simulated(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
         """Receive the replies of simulated processes, without serializing and parsing them."""
         method = self.replies.method
-        senders = list[tuple[_Stream, int]]()
-        limit = min(each.max_bytes(method.width) for each in method.possible_compressors)
-        limit += method.extra_bytes
-        sizes = [
-            p and (len(p.value_bytes), len(p.index_bytes), p.steps, len(p.buffers))
-            for p in payloads
-        ]
-        # The size of a message also depends on the number of its round.
-        rounds = map(self.replies.cohort.round_of, range(len(sizes)))
-        keys = [*zip(sizes, rounds, strict=True)] if self.replies.cohort.earlier_rounds else sizes
-        for alike in alike_streams(streams, keys):
-            own = [sizes[device] for device in alike[0]]
-            parts = [part_size(slot, *size) for slot, size in enumerate(own) if size]
-            if any(part.payload_bytes > limit for part in parts):  # the message may be too large
-                for stream in alike:
-                    for message in self._messages(stream, payloads):
-                        self.receive(stream, b"".join(message))
-                continue
-            *chunks, last = map(total_size, self._messages(alike[0], payloads))
-            for chunk in chunks:
-                self._byte_count.add_message(Direction.UP, alike, chunk)
-            self._byte_count.add_message(Direction.UP, alike, last, parts=parts)
-            senders += product(alike, [part.slot for part in parts])
-        sent = {i: p for stream, slot in senders if (p := payloads[i := stream[slot]])}
-        replies = [(device, p.value_bytes, p.index_bytes) for device, p in sent.items()]
-        steps = [p.steps for p in sent.values()]
-        buffers = [p.buffers for p in sent.values()]
-        for position, error in self.replies.accept_all(replies, steps, buffers).items():
-            self._reject(*senders[position], error)
+        cohort = self.replies.cohort
+        # A payload up to this size is within the bound of whichever compressor its device uses.
+        safe_bytes = method.extra_bytes + min(
+            compressor.max_bytes(method.width) for compressor in method.possible_compressors
+        )
+
+        sizes = [_payload_sizes(payload) for payload in payloads]
+        size_keys: Sequence[Hashable] = sizes
+        if cohort.earlier_rounds:  # the size of a message also depends on its round number
+            size_keys = [(size, cohort.round_of(device)) for device, size in enumerate(sizes)]
+
+        # Streams whose messages have equal sizes need to be encoded only once.
+        senders: list[tuple[_Stream, int]] = []
+        for alike in alike_streams(streams, size_keys):
+            slot_sizes = [sizes[device] for device in alike[0]]
+            parts = [part_size(slot, *size) for slot, size in enumerate(slot_sizes) if size]
+            if any(part.payload_bytes > safe_bytes for part in parts):
+                self._receive_serialized(alike, payloads)  # the message may be too large
+            else:
+                self._count_simulated(alike, payloads, parts)
+                senders.extend(product(alike, [part.slot for part in parts]))
+        self._accept_simulated(senders, payloads)
+
+    def _receive_serialized(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
+        for stream in streams:
+            for pieces in self._messages(stream, payloads):
+                self.receive(stream, b"".join(pieces))
+
+    def _count_simulated(
+        self, alike: Sequence[_Stream], payloads: _Payloads, parts: Sequence[MessagePart]
+    ) -> None:
+        """Count the replies of streams whose messages have equal sizes."""
+        sizes = [total_size(pieces) for pieces in self._messages(alike[0], payloads)]
+        for size in sizes[:-1]:
+            self._byte_count.add_message(Direction.UP, alike, size)
+        self._byte_count.add_message(Direction.UP, alike, sizes[-1], parts=parts)
+
+    def _accept_simulated(
+        self, senders: Sequence[tuple[_Stream, int]], payloads: _Payloads
+    ) -> None:
+        """Accept or reject the payload of each (stream, slot) in `senders`."""
+        replies = []
+        steps = []
+        buffers = []
+        for stream, slot in senders:
+            device = stream[slot]
+            payload = payloads[device]
+            assert payload is not None
+            replies.append((device, payload.value_bytes, payload.index_bytes))
+            steps.append(payload.steps)
+            buffers.append(payload.buffers)
+
+        errors = self.replies.accept_all(replies, steps, buffers)
+        for position, error in errors.items():
+            stream, slot = senders[position]
+            self._reject(stream, slot, error)
 
     def _messages(self, stream: _Stream, payloads: _Payloads) -> Iterator[list[Buffer]]:
         """The pieces of each message that a simulated process would send."""
@@ -192,12 +267,25 @@ class Inbox:
 
 
 def _with_parts(reply: pb.Reply, values: Sequence[Buffer]) -> _Parsed:
-    pairs = zip(reply.parts, values, strict=True)
-    return reply, [(part.slot, own, part.indices, part.steps, part.buffers) for part, own in pairs]
+    """Pair a Reply with its parts, given the bytes of each part's values."""
+    parts = [
+        _ReplyPart(part.slot, part_values, part.indices, part.steps, part.buffers)
+        for part, part_values in zip(reply.parts, values, strict=True)
+    ]
+    return reply, parts
+
+
+def _payload_sizes(payload: Payload | None) -> _PayloadSizes | None:
+    if payload is None:
+        return None
+    return _PayloadSizes(
+        len(payload.value_bytes), len(payload.index_bytes), payload.steps, len(payload.buffers)
+    )
 
 
 def _max_rejections(stream: _Stream) -> int:
-    return 4 * len(stream) + 4  # per round
+    """The number of Rejections per round above which a stream counts as flooding."""
+    return 4 * len(stream) + 4
 
 
 def reply_messages(
@@ -210,7 +298,8 @@ def reply_messages(
     """
     slots = count() if assignment.slots is None else assignment.slots
     pieces = encode_reply(assignment, zip(slots, payloads, strict=False))
-    return map(b"".join, split_message(pb.TrainRequest, assignment.plan_id, pieces, offset))
+    messages = split_message(pb.TrainRequest, assignment.plan_id, pieces, offset)
+    return (b"".join(message) for message in messages)
 
 
 def reply_size(plan: Assignment, payloads: Iterable[Payload | None]) -> int:
@@ -231,9 +320,9 @@ def encode_reply(plan: Assignment, payloads: Iterable[tuple[int, Payload | None]
         indices = payload.index_bytes
         part: list[Buffer] = [_slot_field(slot)]
         if values:
-            part += field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values
+            part += [field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values]
         if indices:
-            part += field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices
+            part += [field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices]
         if payload.steps or payload.buffers:
             rest = pb.DevicePart(steps=payload.steps, buffers=payload.buffers)
             part.append(rest.SerializeToString())
@@ -246,7 +335,9 @@ def ends_reply(data: bytes) -> bool:
     if starts_with_event(data, "chunk"):
         with suppress(DecodeError):
             view = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
-            return (view or pb.TrainRequest.FromString(data).chunk).last
+            if view is not None:
+                return view.last
+            return pb.TrainRequest.FromString(data).chunk.last
     return True
 
 
@@ -271,13 +362,15 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
     """
     values: list[Buffer] = []
     try:
-        _, (body,) = split_field(memoryview(data), pb.TrainRequest.REPLY_FIELD_NUMBER, 1)
-        head, parts = split_field(body, pb.Reply.PARTS_FIELD_NUMBER, devices + 2)
+        # Unpacking raises ValueError unless the field occurs exactly once.
+        _, [body] = split_field(memoryview(data), pb.TrainRequest.REPLY_FIELD_NUMBER, max_fields=1)
+        # Besides its parts, a Reply has a round and a plan id.
+        head, parts = split_field(body, pb.Reply.PARTS_FIELD_NUMBER, max_fields=devices + 2)
         reply = pb.Reply.FromString(head)
         for part in parts:
-            rest, (own,) = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, 5)
+            rest, [part_values] = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, max_fields=5)
             reply.parts.add().MergeFromString(rest)
-            values.append(own)
+            values.append(part_values)
     except (ValueError, DecodeError):
         return None
     return reply, values
@@ -287,7 +380,9 @@ def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | No
 def part_size(slot: int, values: int, indices: int, steps: int, buffers: int) -> MessagePart:
     """The size of a device's part of a reply, from the sizes of its fields in bytes."""
     # Each field has a one-byte tag and a varint, which is either its value or its length.
-    heads = sum([len(field_head(1, n)) for n in (slot, values, indices, steps, buffers) if n])
+    # Protobuf omits the fields for which that number is 0.
+    varints = (slot, values, indices, steps, buffers)
+    heads = sum(1 + len(varint(number)) for number in varints if number)
     payload = values + indices + buffers
     return MessagePart(slot, payload, heads + payload)
 
@@ -296,8 +391,9 @@ def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
     """The maximum size in bytes of these devices' reply in this round."""
     width = replies.method.width
     compressors = replies.compressors
-    more = _FRAMING + replies.method.extra_bytes
-    return sum([compressors[device].max_bytes(width) + more for device in devices]) + _FRAMING
+    overhead = _FRAMING + replies.method.extra_bytes
+    part_bounds = [compressors[device].max_bytes(width) + overhead for device in devices]
+    return sum(part_bounds) + _FRAMING
 
 
 def reply_bound(method: Method, devices: int) -> int:
@@ -313,7 +409,10 @@ def transport_bound(method: Method, columns: int = 0, *, has_reports: bool = Fal
     `columns`, or their Report if the run `has_reports`. A Join is always smaller, and so is the
     Report of a training script, whose process has only one device.
     """
-    ready = method.device_count * (16 * columns + _FRAMING) + _MIN_TRANSPORT_BOUND if columns else 0
-    report = report_bound(method.device_count) if has_reports else 0
-    largest = max(reply_bound(method, method.device_count), ready, report)
-    return min(max(largest, _MIN_TRANSPORT_BOUND), MAX_MESSAGE_BYTES)
+    bounds = [_MIN_TRANSPORT_BOUND, reply_bound(method, method.device_count)]
+    if columns:
+        statistics_bytes = 16 * columns  # a float64 mean and standard deviation per column
+        bounds.append(method.device_count * (statistics_bytes + _FRAMING) + _MIN_TRANSPORT_BOUND)
+    if has_reports:
+        bounds.append(report_bound(method.device_count))
+    return min(max(bounds), MAX_MESSAGE_BYTES)

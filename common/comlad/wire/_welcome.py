@@ -18,7 +18,16 @@ from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment import Prepared, Setup, check_compatibility
 from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
-from comlad.problems import PROBLEMS, Arrays, Data, FiniteSumObjective, Pretrained, Problem, Trigger
+from comlad.problems import (
+    PROBLEMS,
+    Arrays,
+    Data,
+    FiniteSumObjective,
+    Objective,
+    Pretrained,
+    Problem,
+    Trigger,
+)
 from comlad.rng import RandomStream, device_key, run_key
 from comlad.rounds import (
     Arithmetic,
@@ -35,6 +44,8 @@ from comlad.wire._control import PROTOCOL, check_protocol, parse_response
 from comlad.wire._pieces import require_size
 
 T = TypeVar("T")
+
+_RANDOM_KEY_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,27 +94,13 @@ class Welcome:
         keys = dict(zip(self.devices, self.keys, strict=True))
         if secrets is not None:
             secrets.check(self.device_count, keys)
+
         trigger = getattr(attack, "trigger", None)
         encoding = None if trigger is None else self._encoding(secrets)
-        try:
-            objective = self.problem.objective(Data(arrays, encoding=encoding))
-            if self.privacy is None:  # the server would see an error that depends on the samples
-                objective.check_batches(self.batch)
-            else:
-                self.privacy.check_objective(self.problem, objective)
-        except ConfigError as error:
-            if is_on_devices(self.problem):
-                raise
-            message = f"the dataset does not fit the problem: {error}"
-            raise MessageError(message, key="dataset", code="mismatch") from error
-        if objective.dimension != self.dimension:
-            message = f"the dataset implies {objective.dimension} parameters, not {self.dimension}"
-            raise MessageError(message, key="Welcome.dimension", code="mismatch")
-        if self.batch is not None and not self._has_samples(objective):
-            message = "the server set a batch size, but a subset of the data has no samples"
-            raise MessageError(message, key="Welcome.batch", code="mismatch")
+        objective = self._objective(Data(arrays, encoding=encoding))
         if isinstance(trigger, Trigger):
-            trigger.size(objective)  # raises an error before the first round
+            trigger.size(objective)  # if the trigger does not fit, fail before the first round
+
         method = device_method(
             objective,
             self.coding,
@@ -115,10 +112,11 @@ class Welcome:
         )
         if self.privacy is not None:
             method = with_noise(method, self.privacy.simulated(self.rounds))
-        return device_group(method, keys, attack, options, secrets)
+        return device_group(method, keys, attack=attack, options=options, secrets=secrets)
 
     @property
     def device_state(self) -> StateLayout:
+        """The layout of the state that each device keeps between rounds."""
         return StateLayout(self.estimator, self.local.optimizer)
 
     def check_compatibility(self, attack: Attack | None) -> None:
@@ -140,7 +138,31 @@ class Welcome:
     def arithmetic(self, local: LocalUpdate) -> Arithmetic:
         """Fingerprint the arithmetic of this process by computing one gradient."""
         probe = ArithmeticProbe(self.problem, local)
-        return Arithmetic(probe.fingerprint(probe.subset_for(self.devices)), describe_build())
+        subset = probe.subset_for(self.devices)
+        return Arithmetic(probe.fingerprint(subset), describe_build())
+
+    def _objective(self, data: Data) -> Objective:
+        """Create the problem's objective, and check it against the server's settings."""
+        try:
+            objective = self.problem.objective(data)
+            if self.privacy is None:
+                # With privacy this check is skipped: its error would reveal facts about samples.
+                objective.check_batches(self.batch)
+            else:
+                self.privacy.check_objective(self.problem, objective)
+        except ConfigError as error:
+            if is_on_devices(self.problem):
+                raise
+            message = f"the dataset does not fit the problem: {error}"
+            raise MessageError(message, key="dataset", code="mismatch") from error
+
+        if objective.dimension != self.dimension:
+            message = f"the dataset implies {objective.dimension} parameters, not {self.dimension}"
+            raise MessageError(message, key="Welcome.dimension", code="mismatch")
+        if self.batch is not None and not self._has_samples(objective):
+            message = "the server set a batch size, but a subset of the data has no samples"
+            raise MessageError(message, key="Welcome.batch", code="mismatch")
+        return objective
 
     def _encoding(self, secrets: Secrets | None) -> Encoding | None:
         """The class names, image shape and feature scales to which a backdoor trigger refers."""
@@ -170,7 +192,10 @@ def encode_welcome(
     *,
     shared: pb.Welcome | None = None,
 ) -> bytes:
-    """The Welcome for these devices. Pass the slow `shared_welcome(prepared)` to reuse it."""
+    """Serialize the Welcome for these devices.
+
+    `shared` is the result of `shared_welcome(prepared)`. Pass it to avoid recomputing it.
+    """
     welcome = pb.Welcome(
         dataset_bytes=dataset.size,
         dataset_sha256=dataset.sha256,
@@ -196,15 +221,21 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
         estimator=_encode_component(ESTIMATORS, experiment.estimator),
         compressors=[_encode_component(COMPRESSORS, stage) for stage in stages],
         batch=prepared.method.local.minibatches.size or 0,
-        local_steps=_local_steps(experiment.local),
+        local_steps=_encode_local_steps(experiment.local),
         evaluation_every=experiment.evaluation.every or 1,
         protocol=PROTOCOL,
         audited=experiment.audit is not None,
     )
-    if (privacy := experiment.privacy) is not None:
-        sent = pb.Privacy(epsilon=privacy.epsilon, delta=privacy.delta, clip=privacy.clip)
-        sent.simulated = not privacy.is_protected
-        welcome.privacy.CopyFrom(sent)
+
+    privacy = experiment.privacy
+    if privacy is not None:
+        privacy_message = pb.Privacy(
+            epsilon=privacy.epsilon,
+            delta=privacy.delta,
+            clip=privacy.clip,
+            simulated=not privacy.is_protected,
+        )
+        welcome.privacy.CopyFrom(privacy_message)
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
         if prepared.shares_initial_model:
@@ -215,31 +246,21 @@ def shared_welcome(prepared: Prepared) -> pb.Welcome:
 def decode_welcome(
     message: pb.Welcome, joined: tuple[int, ...] = (), code: Sequence[Path] = ()
 ) -> Welcome:
-    """Validate and decode a Welcome for the `joined` devices; none if a certificate selects them.
+    """Validate and decode a Welcome.
+
+    Args:
+        joined: The devices that Join listed; empty if the certificate selects them.
+        code: The directories from which the experiment's Python files may be loaded.
 
     Raises:
         ConfigError: A Python file of the experiment is not in the directories `code`.
         MessageError: The message is malformed or incompatible, or a component is unknown.
     """
     check_protocol(device=PROTOCOL, server=message.protocol)
-    # Unreleased builds share a protocol version. Protobuf would skip an unknown field, and the
-    # device would then compute something different from what the server expects.
-    known = deepcopy(message)
-    known.DiscardUnknownFields()
-    if known.ByteSize() != message.ByteSize():
-        reason = "Welcome has unknown fields; update the device to the server's version of comlad"
-        raise MessageError(reason, code="mismatch")
-    devices = tuple(message.device_ids)
-    keys = tuple(message.device_keys)
-    if joined and devices != joined:
-        reason = "Welcome lists different devices than Join"
-        raise MessageError(reason, key="Welcome.device_ids", code="mismatch")
-    if not devices or len(set(devices)) != len(devices) or max(devices) >= message.device_count:
-        raise MessageError("Welcome must list distinct, existing devices", key="Welcome.device_ids")
-    require_size("Welcome.device_keys", len(keys), len(devices), unit="entries")
-    for key in keys:
-        require_size("Welcome.device_keys", len(key), 16, unit="bytes per device")
-    require_size("Welcome.initial_key", len(message.initial_key), 0, 16)
+    _check_known_fields(message)
+    _check_devices(message, joined)
+    require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
+
     with _from_server("downlink"):
         downlink = Downlink(bits=message.downlink_bits or None)
     stages = [_decode_component(COMPRESSORS, component, code) for component in message.compressors]
@@ -255,22 +276,47 @@ def decode_welcome(
         compressor=compressor,
         dataset_bytes=message.dataset_bytes,
         dataset_sha256=message.dataset_sha256,
-        devices=devices,
-        keys=keys,
+        devices=tuple(message.device_ids),
+        keys=tuple(message.device_keys),
         batch=message.batch or None,
-        local=_local(message),
+        local=_decode_local_steps(message),
         evaluation_every=max(message.evaluation_every, 1),
         downlink_bits=downlink.bits,
         initial_key=message.initial_key,
         token=message.token,
         audited=message.audited,
-        privacy=_privacy(message) if message.HasField("privacy") else None,
+        privacy=_decode_privacy(message) if message.HasField("privacy") else None,
     )
+
+
+def _check_known_fields(message: pb.Welcome) -> None:
+    # Unreleased builds share a protocol version. Protobuf would skip an unknown field, and the
+    # device would then compute something different from what the server expects.
+    known = deepcopy(message)
+    known.DiscardUnknownFields()
+    if known.ByteSize() != message.ByteSize():
+        reason = "Welcome has unknown fields; update the device to the server's version of comlad"
+        raise MessageError(reason, code="mismatch")
+
+
+def _check_devices(message: pb.Welcome, joined: tuple[int, ...]) -> None:
+    devices = tuple(message.device_ids)
+    if joined and devices != joined:
+        reason = "Welcome lists different devices than Join"
+        raise MessageError(reason, key="Welcome.device_ids", code="mismatch")
+    are_distinct = len(set(devices)) == len(devices)
+    if not devices or not are_distinct or max(devices) >= message.device_count:
+        raise MessageError("Welcome must list distinct, existing devices", key="Welcome.device_ids")
+
+    require_size("Welcome.device_keys", len(message.device_keys), len(devices), unit="entries")
+    for key in message.device_keys:
+        require_size("Welcome.device_keys", len(key), _RANDOM_KEY_BYTES, unit="bytes per device")
 
 
 def encode_scaled_problem(problem: Problem) -> bytes:
     """The serialized message that adds the standardization statistics to Welcome's problem."""
-    return pb.TrainResponse(scaled_problem=_encode_component(PROBLEMS, problem)).SerializeToString()
+    component = _encode_component(PROBLEMS, problem)
+    return pb.TrainResponse(scaled_problem=component).SerializeToString()
 
 
 def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> Welcome:
@@ -279,30 +325,34 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
     if response.WhichOneof("event") != "scaled_problem":
         raise MessageError("expected scaled_problem after Welcome", key="event", code="unexpected")
     problem = _decode_component(PROBLEMS, response.scaled_problem, code)
+
     old = PROBLEMS.write(welcome.problem)
     new = PROBLEMS.write(problem)
     added = {key: new[key] for key in SCALE_KEYS if key in new and key not in old}
-    if new != old | added or open_columns(problem):
+    expected = old | added
+    if new != expected or open_columns(problem):
         message = "scaled_problem must equal Welcome.problem plus the missing statistics"
         raise MessageError(message, key="scaled_problem", code="mismatch")
     return replace(welcome, problem=problem)
 
 
-def _local_steps(local: Local) -> pb.LocalSteps | None:
+def _encode_local_steps(local: Local) -> pb.LocalSteps | None:
     if not local.trains:
         return None
-    count = local.steps
-    rate = local.learning_rate or 0.0
-    budget = local.budget_s or 0.0
     optimizer = "" if local.optimizer is None else json.dumps(local.optimizer.to_table())
-    return pb.LocalSteps(count=count, learning_rate=rate, optimizer=optimizer, budget_s=budget)
+    return pb.LocalSteps(
+        count=local.steps,
+        learning_rate=local.learning_rate or 0.0,
+        optimizer=optimizer,
+        budget_s=local.budget_s or 0.0,
+    )
 
 
-def _local(message: pb.Welcome) -> Local:
+def _decode_local_steps(message: pb.Welcome) -> Local:
     if not message.HasField("local_steps"):
         return Local()
     steps = message.local_steps
-    budget = message.local_steps.budget_s or None
+    budget = steps.budget_s or None
     with _from_server("local steps"):
         if not steps.optimizer:
             return Local(steps.count, steps.learning_rate, budget_s=budget)
@@ -310,7 +360,7 @@ def _local(message: pb.Welcome) -> Local:
         return replace(read_fields(Local, table), budget_s=budget)
 
 
-def _privacy(message: pb.Welcome) -> Privacy:
+def _decode_privacy(message: pb.Welcome) -> Privacy:
     if not message.rounds:  # σ would be 0
         raise MessageError("Welcome.rounds must be at least 1 with privacy", key="Welcome.rounds")
     sent = message.privacy
@@ -320,13 +370,17 @@ def _privacy(message: pb.Welcome) -> Privacy:
 
 
 def _encode_component(family: Registry[T], part: T) -> pb.Component:
-    table = family.write(part.announced() if isinstance(part, Pretrained) else part)
-    # Devices with local data also need the keys that describe its format.
-    unused = () if is_on_devices(part) else getattr(part, "SERVER_ONLY", ())
-    for name in (*unused, *getattr(part, "EVALUATION_KEYS", ())):
-        table.pop(name, None)
+    announced = part.announced() if isinstance(part, Pretrained) else part
+    table = family.write(announced)
+
+    omitted_keys = list(getattr(part, "EVALUATION_KEYS", ()))
+    if not is_on_devices(part):  # devices with local data need the keys that describe its format
+        omitted_keys.extend(getattr(part, "SERVER_ONLY", ()))
+    for key in omitted_keys:
+        table.pop(key, None)
     if table.get("standardize") == "test":  # devices get the statistics, but no test set
         table["standardize"] = True
+
     table, digests = without_directories(table)
     return pb.Component(
         kind=table.pop("kind"),
@@ -344,6 +398,7 @@ def _decode_component(family: Registry[T], component: pb.Component, code: Sequen
         table = load_announced_references({**table, "kind": component.kind}, digests, code)
     except (ValueError, RecursionError) as error:
         raise _unusable(family.family, error) from error
+
     with _from_server(family.family):
         part = family.read(table)
     return part.on_device(code) if isinstance(part, Pretrained) else part
