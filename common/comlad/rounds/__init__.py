@@ -10,6 +10,8 @@
 A round knows the stages of a `Method`, the `Roster` and hooks, but not the experiment. Results
 are bit-identical regardless of the order in which replies arrive and of how devices are grouped
 into processes.
+
+Read `_plan.py` first, then `_device.py` and `_server.py`, which are the two halves of a round.
 """
 
 from comlad.rounds._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build

@@ -21,7 +21,7 @@ from comlad.coding import possible_subsets
 from comlad.config import has_shortcut
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.method import LocalUpdate
-from comlad.problems import Arrays, FiniteSumObjective, PartialObjective, Problem
+from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
 from comlad.rng import keyed_numbers
 from comlad.steps import Optimizer
 
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 _SYNTHETIC_SAMPLES = 16
 # An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
-_STEPPED = 1023
+_PROBED_COORDINATES = 1023
 # To save memory, a longer model repeats its values, and only a part of its gradient is computed.
 _LONG = 2**19 - 1
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
@@ -54,14 +54,16 @@ class ArithmeticProbe:
         """A subset that both the server and the process of these devices have."""
         if is_on_devices(self.problem):
             return 0
-        return int(possible_subsets(self.local.coding, devices, self.local.device_count)[0])
+        subsets = possible_subsets(self.local.coding, devices, self.local.device_count)
+        return int(subsets[0])
 
     def fingerprint(self, subset: int) -> bytes:
         """The SHA-256 of the gradient of a subset; empty if the problem cannot compute it."""
         try:
             with np.errstate(all="ignore"):
                 gradient = self._gradient(subset)
-                if (optimizer := self.local.settings.optimizer) is not None:
+                optimizer = self.local.settings.optimizer
+                if optimizer is not None:
                     gradient = np.append(gradient, _two_steps(optimizer, gradient.dtype))
         except Exception:  # a custom problem need not accept every model
             logger.debug("could not compute the arithmetic fingerprint", exc_info=True)
@@ -69,26 +71,29 @@ class ArithmeticProbe:
         return array_digest(gradient)
 
     def _gradient(self, subset: int) -> NDArray[np.floating]:
-        problem = self.problem
-        objective = self.local.objective
+        objective = self._objective()
+        model = _fixed_model(objective)
         subsets = np.array([subset])
-        if is_on_devices(problem):  # synthetic samples replace private data, so that nothing leaks
-            encoding = described_encoding(problem)
-            samples = _synthetic(evaluation_data(problem, encoding, {}, 1).train)
-            objective = self.problem.objective(evaluation_data(problem, encoding, samples, 1))
-        # x_0 is unsuitable: it is often 0, and products with 0 are exact on every host.
-        model = _fixed_numbers(min(objective.dimension, _LONG))
-        model -= 0.5
-        model /= math.sqrt(objective.dimension)
-        rounded = np.resize(model.astype(objective.dtype, copy=False), objective.dimension)
-        if (batch_size := self.local.minibatches.size) is None:
-            if len(rounded) > _LONG and has_shortcut(type(objective), "gradients", "gradients_at"):
-                partial = cast("PartialObjective", objective)
-                return partial.gradients_at(rounded, subsets, np.arange(_STEPPED))
-            return objective.gradients(rounded, subsets)
-        sampled = cast("FiniteSumObjective", objective)
-        first = np.arange(min(batch_size, sampled.sizes[subset]))
-        return sampled.sampled_gradients(rounded, subsets, [first])
+
+        batch_size = self.local.minibatches.size
+        if batch_size is not None:
+            sampled = cast("FiniteSumObjective", objective)
+            first_samples = np.arange(min(batch_size, sampled.sizes[subset]))
+            return sampled.sampled_gradients(model, subsets, [first_samples])
+        if len(model) > _LONG and has_shortcut(type(objective), "gradients", "gradients_at"):
+            partial = cast("PartialObjective", objective)
+            return partial.gradients_at(model, subsets, np.arange(_PROBED_COORDINATES))
+        return objective.gradients(model, subsets)
+
+    def _objective(self) -> Objective:
+        """The objective to probe. Synthetic samples replace private data, so that nothing leaks."""
+        problem = self.problem
+        if not is_on_devices(problem):
+            return self.local.objective
+        encoding = described_encoding(problem)
+        example = evaluation_data(problem, encoding, {}, 1).train
+        data = evaluation_data(problem, encoding, _synthetic(example), 1)
+        return self.problem.objective(data)
 
 
 def array_digest(array: NDArray[Any]) -> bytes:
@@ -99,25 +104,42 @@ def array_digest(array: NDArray[Any]) -> bytes:
 def describe_build() -> str:
     """The libraries and CPU type of this process: "numpy 2.4.6 with MKL 2025.3 on x86_64"."""
     text = f"numpy {np.__version__}"
-    libraries = [each for each in threadpool_info() if each["user_api"] == "blas"]
+    libraries = [library for library in threadpool_info() if library["user_api"] == "blas"]
     if libraries:
         # The wheels of SciPy bundle a second BLAS.
-        blas = max(libraries, key=lambda each: "numpy" in each["filepath"])
+        blas = max(libraries, key=lambda library: "numpy" in library["filepath"])
         name = _BLAS_NAMES.get(blas["internal_api"], blas["internal_api"])
-        text += f" with {name} {blas['version'] or ''}".rstrip()
+        text += f" with {name}"
+        if blas["version"]:
+            text += f" {blas['version']}"
         if kernels := blas.get("architecture"):
             text += f" ({kernels})"
-    if (torch := sys.modules.get("torch")) is not None:
+
+    torch = sys.modules.get("torch")  # report PyTorch only if it is already imported
+    if torch is not None:
         text += f", PyTorch {torch.__version__} ({torch.backends.cpu.get_cpu_capability()})"
     return f"{text} on {platform.machine()}"
 
 
+def _fixed_model(objective: Objective) -> NDArray[Any]:
+    """A pseudo-random model that is identical on every host.
+
+    x_0 is unsuitable: it is often 0, and products with 0 are exact on every host.
+    """
+    values = _fixed_numbers(min(objective.dimension, _LONG))
+    values -= 0.5
+    values /= math.sqrt(objective.dimension)
+    return np.resize(values.astype(objective.dtype, copy=False), objective.dimension)
+
+
 def _two_steps(optimizer: Optimizer, dtype: np.dtype[Any]) -> NDArray[Any]:
     """A fixed model after two steps with fixed gradients."""
-    model, *gradients = _fixed_numbers(3 * _STEPPED).astype(dtype).reshape(3, -1)
+    rows = _fixed_numbers(3 * _PROBED_COORDINATES).astype(dtype).reshape(3, -1)
+    model = rows[0]
+    gradients = rows[1:]
     moments = [np.zeros_like(model) for _ in optimizer.moment_names]
-    for done, gradient in enumerate(gradients):
-        optimizer.step(model, gradient, moments, done)
+    for steps_done, gradient in enumerate(gradients):
+        optimizer.step(model, gradient, moments, steps_done)
     return np.concatenate([model, *moments])
 
 
@@ -125,7 +147,7 @@ def _synthetic(example: Arrays) -> Arrays:
     """Fixed samples with the shape and the label of one example."""
     if example["features"].dtype == np.int64:  # any token has an embedding that looks random
         return {name: example[name] for name in ("features", "labels")}
-    shape = _SYNTHETIC_SAMPLES, *example["features"].shape[1:]
+    shape = (_SYNTHETIC_SAMPLES, *example["features"].shape[1:])
     return {
         "features": _fixed_numbers(math.prod(shape)).reshape(shape),
         "labels": example["labels"].repeat(_SYNTHETIC_SAMPLES, axis=0),
@@ -135,5 +157,5 @@ def _synthetic(example: Arrays) -> Arrays:
 def _fixed_numbers(count: int) -> NDArray[np.float64]:
     """Pseudo-random numbers from 0 to 1 that are identical on every host."""
     numbers = keyed_numbers(bytes(16), count)
-    numbers >>= np.uint64(11)
+    numbers >>= np.uint64(11)  # keep 53 of the 64 bits, which float64 represents exactly
     return np.multiply(numbers, 2.0**-53, dtype=np.float64)

@@ -4,9 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any, Literal, cast
+from typing import Literal, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
@@ -60,20 +61,25 @@ def device_group(
     if attack is not None:
         attacker = _Attacker(method, attack, options or AttackOptions(), secrets)
         # Load the data now, so that the first round does not wait for it.
-        method = attacker.full_method if attacker.is_omniscient and secrets else method
+        if attacker.is_omniscient and secrets is not None:
+            method = attacker.full_method
         group = replace(group, method=method, attacker=attacker)
-        if attacker.factor is None:
+        if attacker.factor is None:  # lazy gradients support scaling, but no other attack
             return group
+
     if sends_gradients(method.estimator) and _is_data_independent(method):
-        return replace(group, method=replace(method, local=method.local.lazy()))
+        lazy_method = replace(method, local=method.local.lazy())
+        return replace(group, method=lazy_method)
     return group
 
 
 def _is_data_independent(method: DeviceMethod) -> bool:
     """Return True if the compressor reads only the coordinates that it draws."""
-    first = type(chain_stages(method.compressor)[0])
-    is_inherited = hasattr(first, "draw_indices") and first.compress is RoundRobin.compress
-    return is_inherited or has_shortcut(first, "compress", "draw_indices")
+    stage_type = type(chain_stages(method.compressor)[0])
+    # Sparsifiers that only define `draw_indices` inherit the same `compress` as `RoundRobin`.
+    if hasattr(stage_type, "draw_indices") and stage_type.compress is RoundRobin.compress:
+        return True
+    return has_shortcut(stage_type, "compress", "draw_indices")
 
 
 def is_omniscient(group: DeviceGroup) -> bool:
@@ -84,7 +90,11 @@ def is_omniscient(group: DeviceGroup) -> bool:
 def overheard(group: DeviceGroup) -> DeviceGroup:
     """Make the honest devices of an attacked group keep their updates for `with_cache_view`."""
     target = cast("_Attacker", group.attacker).target
-    return replace(group, attacker=lambda own, *_: _Overheard(own, target))
+
+    def intercept(participants: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
+        return _Overheard(participants, target)
+
+    return replace(group, attacker=intercept)
 
 
 def with_cache_view(
@@ -95,9 +105,13 @@ def with_cache_view(
     `states` are those of the `overheard` devices after their cached updates. `staleness` has an
     entry for each honest cached update, in ascending order of device id.
     """
-    known = [i for i in staleness if _OVERHEARD in states.get(i, NO_STATE).attack]
-    vectors = [states[i].attack[_OVERHEARD] for i in known]
-    cached = HonestVectors(partial(np.array, vectors), [staleness[i] for i in known], known)
+    devices = [device for device in staleness if _OVERHEARD in states.get(device, NO_STATE).attack]
+    vectors = [states[device].attack[_OVERHEARD] for device in devices]
+    cached = HonestVectors(
+        partial(np.array, vectors),
+        staleness=[staleness[device] for device in devices],
+        devices=devices,
+    )
     attacker = cast("_Attacker", group.attacker)
     return replace(group, attacker=partial(_AttackedRound, attacker, cached=cached))
 
@@ -125,6 +139,7 @@ class _Attacker:
         scales = has_shortcut(type(attack), "__call__", "own_factor")
         if scales and not (self.has_state or self.poisons_data):
             self.factor = getattr(attack, "own_factor", None)
+        # The clean and the poisoned objective, by the extra arguments of `PoisonsData.poisoned`.
         self._poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = {}
 
     def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
@@ -132,10 +147,16 @@ class _Attacker:
 
     def poisoned(self, clean: Objective, rank: int, attackers: int) -> Objective:
         """The objective of the attacker with this rank; cached, since it may copy the data."""
-        part = (rank, attackers) if getattr(self.attack, "divides_trigger", False) else ()
-        if part not in self._poisoned or self._poisoned[part][0] is not clean:
-            self._poisoned[part] = clean, cast("PoisonsData", self.attack).poisoned(clean, *part)
-        return self._poisoned[part][1]
+        divides_trigger = getattr(self.attack, "divides_trigger", False)
+        trigger_part = (rank, attackers) if divides_trigger else ()
+        if trigger_part in self._poisoned:
+            source, poisoned = self._poisoned[trigger_part]
+            if source is clean:
+                return poisoned
+
+        poisoned = cast("PoisonsData", self.attack).poisoned(clean, *trigger_part)
+        self._poisoned[trigger_part] = (clean, poisoned)
+        return poisoned
 
     @cached_property
     def full_method(self) -> DeviceMethod:
@@ -147,14 +168,9 @@ class _Attacker:
         if self.secrets is None:
             message = "the attack needs the other devices' data, which the server does not send"
             raise ConfigError(f"{message}; {_NEEDS_EXPERIMENT}", key="attack", code="missing")
+
         objective = self.secrets.load_objective()
-        own = sizes.nonzero()[0]
-        model = np.ones(local.objective.dimension, local.objective.dtype)
-        # Approximately: a different processor may round the scaled features differently.
-        expected = local.objective.gradients(model, own)
-        if objective.dimension != len(model) or not np.allclose(
-            objective.gradients(model, own), expected, rtol=1e-3, equal_nan=True
-        ):
+        if not _has_same_gradients(objective, local.objective, subsets=sizes.nonzero()[0]):
             message = "[problem] has different data here than on the server; use the same data"
             raise ConfigError(message, key="problem", code="mismatch")
         return replace(self.method, local=replace(local, objective=objective))
@@ -162,6 +178,8 @@ class _Attacker:
 
 @dataclass(eq=False)
 class _AttackedRound(Interceptor):
+    """Applies an attack to one round of a group's devices."""
+
     attacker: _Attacker
     group: DeviceGroup
     plan: Assignment
@@ -169,15 +187,16 @@ class _AttackedRound(Interceptor):
     cached: HonestVectors | None = None  # see `with_cache_view`
 
     def __post_init__(self) -> None:
-        attacker = self.attacker
         group = self.group
-        plan = self.plan
+        round = self.plan.round
         secrets = self.attacker.secrets
-        self._byzantine = {*group.devices} if secrets is None else secrets.byzantine(plan.round)
+        schedule = self.attacker.schedule
+        self._byzantine = set(group.devices) if secrets is None else secrets.byzantine(round)
+        # The Byzantine devices of this group that attack in this round.
         self._active = {
             device
             for device, key in zip(group.devices, group.keys, strict=True)
-            if device in self._byzantine and attacker.schedule.is_active(plan.round, device, key)
+            if device in self._byzantine and schedule.is_active(round, device, key)
         }
 
     def compute(
@@ -186,23 +205,40 @@ class _AttackedRound(Interceptor):
         self._batch = batch
         if not (self.attacker.poisons_data and self._active):
             return local(batch, states)
+
+        # Devices that train on the same objective are computed together.
+        objectives = self._objectives(local.objective)
+        distinct = {id(objective): objective for objective in objectives}
+        gradients = {}
+        optimizer_states = {}
+        for objective in distinct.values():
+            slots = [slot for slot, used in enumerate(objectives) if used is objective]
+            stage = replace(local, objective=objective)
+            new_gradients, new_states = stage(batch.select(slots), [states[slot] for slot in slots])
+            gradients.update(dict(zip(slots, new_gradients, strict=True)))
+            optimizer_states.update(dict(zip(slots, new_states, strict=True)))
+
+        all_slots = range(len(states))
+        ordered_gradients = [gradients[slot] for slot in all_slots]
+        ordered_states = [optimizer_states[slot] for slot in all_slots]
+        return ordered_gradients, ordered_states
+
+    def _objectives(self, clean: Objective) -> list[Objective]:
+        """The objective of each slot, which is poisoned if the device attacks in this round."""
         byzantine = sorted(self._byzantine)
-        objectives = [local.objective] * len(states)
-        for slot, device in enumerate(self.group.devices):
+        objectives = []
+        for device in self.group.devices:
             if device in self._active:
                 rank = byzantine.index(device)
-                objectives[slot] = self.attacker.poisoned(local.objective, rank, len(byzantine))
-        results: dict[int, Any] = {}
-        for objective in {id(each): each for each in objectives}.values():
-            slots = [slot for slot, each in enumerate(objectives) if each is objective]
-            stage = replace(local, objective=objective)
-            computed = stage(batch.select(slots), [states[slot] for slot in slots])
-            results |= zip(slots, zip(*computed, strict=True), strict=True)
-        gradients, trained = zip(*(results[slot] for slot in range(len(states))), strict=True)
-        return list(gradients), trained
+                objectives.append(self.attacker.poisoned(clean, rank, len(byzantine)))
+            else:
+                objectives.append(clean)
+        return objectives
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
-        return self._attack(vectors, vectors) if self.attacker.target == "update" else vectors
+        if self.attacker.target != "update":
+            return vectors
+        return self._attack(honest=vectors, visible=vectors)
 
     def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         if self.attacker.target != "message":
@@ -215,43 +251,63 @@ class _AttackedRound(Interceptor):
 
         `honest` has the vector that each slot would compress if it were honest.
         """
-        attacker = self.attacker
-        secrets = self.attacker.secrets
-        # A device that attacks only in other rounds still updates its attack state.
-        is_redrawn = attacker.has_state and secrets is not None and secrets.devices.redraw
-        devices = self._byzantine if attacker.has_state else self._active
-        slots = [slot for slot, i in enumerate(self.group.devices) if is_redrawn or i in devices]
-        if attacker.factor is not None:
-            attacked: Mapping[int, Message] = {i: attacker.factor * honest[i] for i in slots}
+        slots = self._attack_slots()
+        factor = self.attacker.factor
+        attacked: Mapping[int, Message]
+        if factor is not None:
+            attacked = {slot: factor * honest[slot] for slot in slots}
         else:
-            others = self._others(honest, visible)
-            try:
-                attacked = self._apply(slots, honest, others)
-            except ConfigError:
-                if self.cached is None or secrets is None:
-                    raise
-                # Some attacks require an honest majority. Repeat the updates until the cache fills.
-                count = secrets.devices.count - secrets.devices.byzantine_count
-                rows = np.arange(count) % len(others)
-                attacked = self._apply(slots, honest, HonestVectors(lambda: others[rows]))
+            attacked = self._apply_with_retry(slots, honest, self._others(honest, visible))
         return [attacked.get(slot, message) for slot, message in enumerate(visible)]
 
-    def _others(self, own: Sequence[Vector], visible: Sequence[Message]) -> HonestVectors:
-        """The honest vectors that the attack sees; its own stand in for an empty cache."""
+    def _attack_slots(self) -> list[int]:
+        """The slots that attack, and those that only update the state of a stateful attack."""
+        attacker = self.attacker
+        devices = self.group.devices
+        if not attacker.has_state:
+            return [slot for slot, device in enumerate(devices) if device in self._active]
+        if attacker.secrets is not None and attacker.secrets.devices.redraw:
+            return list(range(len(devices)))  # any device may attack in a later round
+        return [slot for slot, device in enumerate(devices) if device in self._byzantine]
+
+    def _apply_with_retry(
+        self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
+    ) -> dict[int, Message]:
+        """Apply the attack, and try again with repeated vectors if the cache has too few."""
+        try:
+            return self._apply(slots, honest, others)
+        except ConfigError:
+            secrets = self.attacker.secrets
+            if self.cached is None or secrets is None:
+                raise
+            # Some attacks require an honest majority, which the cache lacks in early rounds.
+            honest_count = secrets.devices.count - secrets.devices.byzantine_count
+            rows = np.arange(honest_count) % len(others)
+            return self._apply(slots, honest, HonestVectors(lambda: others[rows]))
+
+    def _others(self, honest: Sequence[Vector], visible: Sequence[Message]) -> HonestVectors:
+        """The honest vectors that the attack sees. The group's vectors replace an empty cache."""
         if self.cached is not None:
-            return self.cached if self.cached.staleness else HonestVectors(partial(np.array, own))
+            if self.cached.staleness:
+                return self.cached
+            return HonestVectors(partial(np.array, honest))
+
         attacker = self.attacker
         simulate: Callable[[], Vector] = partial(self._honest_vectors, visible)
         if attacker.is_omniscient and attacker.secrets and attacker.method.state.on_devices:
-            simulate = partial(np.asarray, simulate())  # simulated states must follow every round
+            # Simulated states must advance in every round, even if the attack reads no vector.
+            vectors = simulate()
+            simulate = partial(np.asarray, vectors)
         return HonestVectors(simulate, devices=self._honest_devices())
 
     def _honest_devices(self) -> list[int]:
         """The honest participants in order of id; empty unless the attacker is omniscient."""
-        if (secrets := self.attacker.secrets) is None or not self.attacker.is_omniscient:
+        secrets = self.attacker.secrets
+        if secrets is None or not self.attacker.is_omniscient:
             return []
         drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
-        return [i for i in drawn or range(secrets.devices.count) if i not in self._byzantine]
+        participants = drawn or range(secrets.devices.count)
+        return [device for device in participants if device not in self._byzantine]
 
     def _apply(
         self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
@@ -261,21 +317,25 @@ class _AttackedRound(Interceptor):
         plan = self.plan
         method = self.group.method
         secrets = attacker.secrets
-        permutation = plan.permutation
         keys = self.group.keys
-        if permutation is None and secrets is not None:
-            _, permutation = draw_tasks(method, secrets.seed, plan.round)
         compressors = method.compressors(plan.full_round, plan.starts_fresh())
-        participants = None if secrets is None else secrets.devices.participants
-        if self.cached is not None and secrets is not None:
-            participants = len(others) + secrets.devices.byzantine_count
+
+        permutation = plan.permutation
+        participants = None
+        if secrets is not None:
+            if permutation is None:
+                _, permutation = draw_tasks(method, secrets.seed, plan.round)
+            if self.cached is None:
+                participants = secrets.devices.participants
+            else:
+                participants = len(others) + secrets.devices.byzantine_count
 
         def compress(slot: int, vector: Vector) -> Payload:
             rng = partial(device_generator, keys[slot], Purpose.COMPRESSION, plan.round)
             return compressors[slot].compress(vector.copy(), Draws(rng, plan.mask_key(slot)))
 
-        messages = dict[int, Message]()
-        attack_states = dict[int, StateVectors]()
+        messages: dict[int, Message] = {}
+        attack_states: dict[int, StateVectors] = {}
         for slot in slots:
             device = self.group.devices[slot]
             view = View(
@@ -314,58 +374,85 @@ class _AttackedRound(Interceptor):
         """The vectors of all honest participants in order of id, shape (H, width).
 
         Devices in other processes are simulated as if they took all local steps, and all their
-        replies were accepted. A device of this group is simulated only if it has not done so.
+        replies were accepted. A device of this group is simulated only if it has deviated from
+        these assumptions.
         """
-        attacker = self.attacker
-        secrets = self.attacker.secrets
+        secrets = self._require_secrets()
         method = self.group.method
-        if secrets is None:
-            message = f"the attack uses the honest devices' updates; {_NEEDS_EXPERIMENT}"
-            raise ConfigError(message, key="attack", code="missing")
-        if method.state.on_devices and not attacker.is_omniscient:
-            message = (
-                "the attack reads view.honest_vectors; set uses_honest_vectors = True in its "
-                "class, so that the honest devices' state is simulated in every round"
-            )
-            raise ConfigError(message, key="attack", code="missing")
-        steps = zip(self.group.devices, self.plan.steps or (), strict=False)
-        slow = {device for device, taken in steps if len(taken) < method.local.settings.steps}
-        known = {
-            device: message
-            for device, message in zip(self.group.devices, visible, strict=True)
-            if self.states.get(device, NO_STATE).simulated is None and device not in slow
-        }
         drawn = draw_participants(secrets.devices, secrets.seed, self.plan.round)
         participants = range(method.device_count) if drawn is None else drawn
-        # If only attackers were drawn, the updates that they would honestly send stand in.
-        ids = [device for device in participants if device not in self._byzantine] or participants
-        skipped = known.keys() | secrets.always_byzantine.difference(ids)
-        if others := [device for device in participants if device not in skipped]:
-            known |= zip(others, self._simulate(others, secrets), strict=True)
-        honest = [known[device] for device in ids]
-        if attacker.target == "update":
+        honest_ids = [device for device in participants if device not in self._byzantine]
+        if not honest_ids:  # only attackers were drawn, so use their honest updates instead
+            honest_ids = list(participants)
+
+        messages = self._reusable_messages(visible)
+        skipped = messages.keys() | secrets.always_byzantine.difference(honest_ids)
+        to_simulate = [device for device in participants if device not in skipped]
+        if to_simulate:
+            simulated = self._simulate(to_simulate, secrets)
+            messages.update(zip(to_simulate, simulated, strict=True))
+
+        honest = [messages[device] for device in honest_ids]
+        if self.attacker.target == "update":
             return np.array(honest)
         decoded = np.empty((len(honest), method.width), method.dtype)
         for row, payload in zip(decoded, honest, strict=True):
             cast("Payload", payload).write_to(row)
         return decoded
 
+    def _require_secrets(self) -> Secrets:
+        """Return the attacker's secrets; raises ConfigError if it cannot simulate devices."""
+        secrets = self.attacker.secrets
+        if secrets is None:
+            message = f"the attack uses the honest devices' updates; {_NEEDS_EXPERIMENT}"
+            raise ConfigError(message, key="attack", code="missing")
+        if self.group.method.state.on_devices and not self.attacker.is_omniscient:
+            message = (
+                "the attack reads view.honest_vectors; set uses_honest_vectors = True in its "
+                "class, so that the honest devices' state is simulated in every round"
+            )
+            raise ConfigError(message, key="attack", code="missing")
+        return secrets
+
+    def _reusable_messages(self, visible: Sequence[Message]) -> dict[int, Message]:
+        """The messages of this group's devices that a simulation would reproduce, by device id."""
+        full_steps = self.group.method.local.settings.steps
+        steps = self.plan.steps
+        messages = {}
+        for slot, device in enumerate(self.group.devices):
+            stopped_early = steps is not None and len(steps[slot]) < full_steps
+            state_differs = self.states.get(device, NO_STATE).simulated is not None
+            if not stopped_early and not state_differs:
+                messages[device] = visible[slot]
+        return messages
+
     def _simulate(self, devices: list[int], secrets: Secrets) -> Sequence[Message]:
         """Run honest devices with their own keys and simulated states, and update these states."""
         method = self.attacker.full_method
-        plan = self.plan
-        tasks, permutation = draw_tasks(method, secrets.seed, plan.round)
-        if plan.permutation is not None:  # a hook may have reassigned subsets
-            permutation = plan.permutation
-        unknown: dict[str, Any] = {"subsets": None, "mask_keys": (), "last_accepted": None}
-        plan = replace(plan, tasks=tasks[devices], permutation=permutation, steps=None, **unknown)
-        group = DeviceGroup(method, tuple(devices), tuple(secrets.keys[i] for i in devices))
+        tasks, permutation = draw_tasks(method, secrets.seed, self.plan.round)
+        if self.plan.permutation is not None:  # a hook may have reassigned subsets
+            permutation = self.plan.permutation
+        plan = replace(
+            self.plan,
+            tasks=tasks[devices],
+            permutation=permutation,
+            steps=None,
+            subsets=None,
+            mask_keys=(),
+            last_accepted=None,
+        )
+
+        keys = tuple(secrets.keys[device] for device in devices)
+        group = DeviceGroup(method, tuple(devices), keys)
         before = [self.states.get(device, NO_STATE).as_simulated for device in devices]
         listener = _Listener(method.estimator) if self.attacker.target == "update" else None
-        result = run_devices(group, plan, before, listener or Interceptor())
-        states = map(result.state_after, range(len(devices)), result.payloads)
-        self.simulated = dict(zip(devices, states, strict=True))
-        return listener.heard if listener else result.payloads
+        result = run_devices(group, plan, before, interceptor=listener or Interceptor())
+
+        self.simulated = {
+            device: result.state_after(slot, result.payloads[slot])
+            for slot, device in enumerate(devices)
+        }
+        return result.payloads if listener is None else listener.vectors
 
 
 @dataclass(eq=False)
@@ -375,8 +462,10 @@ class _Listener(Interceptor):
     estimator: Estimator
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
-        self.heard = vectors
-        return vectors if keeps_own_model(self.estimator) else [None] * len(vectors)
+        self.vectors = vectors
+        if keeps_own_model(self.estimator):
+            return vectors
+        return [None] * len(vectors)
 
 
 @dataclass(eq=False)
@@ -398,6 +487,17 @@ class _Overheard(Interceptor):
         return payloads
 
 
+def _has_same_gradients(loaded: Objective, received: Objective, subsets: NDArray[np.intp]) -> bool:
+    """Return True if two objectives have the same gradients of these subsets at a fixed model."""
+    model = np.ones(received.dimension, received.dtype)
+    expected = received.gradients(model, subsets)
+    if loaded.dimension != len(model):
+        return False
+    # The comparison is approximate: a different processor may round scaled features differently.
+    actual = loaded.gradients(model, subsets)
+    return np.allclose(actual, expected, rtol=1e-3, equal_nan=True)
+
+
 def _checked(attack: Attack, view: View, mask_key: bytes) -> Message:
     """Call an attack, and raise AttackError if its result is inconsistent."""
     message = attack(view)
@@ -409,6 +509,7 @@ def _checked(attack: Attack, view: View, mask_key: bytes) -> Message:
                 reason = f"{attack!r} returned a payload whose values differ from its bytes"
                 raise AttackError(view.device, f"{reason}; create payloads with view.compress")
         return message
+
     vector = np.array(message, view.honest.dtype)  # a copy: the attack may reuse its array
     if vector.shape != view.honest.shape:
         reason = f"{attack!r} returned shape {vector.shape} instead of {view.honest.shape}"

@@ -9,7 +9,6 @@ A slot is the position of a device in its process's group.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import count
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +16,7 @@ from numpy.random import Generator
 
 from comlad.compression import Draws, Payload, compress_all
 from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
-from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
+from comlad.method import DeviceMethod, LocalResult, LocalUpdate, Steps, TaskBatch
 from comlad.rng import Purpose, device_generator, restarter
 from comlad.rounds._plan import Assignment
 from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
@@ -25,7 +24,7 @@ from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None
 Payloads = list[Payload | None]  # by slot; None if a device sends no reply
-_FINAL = Payload, type(None)
+_FINAL = (Payload, type(None))  # the types of the messages that need no compression
 
 
 class Interceptor:
@@ -37,6 +36,7 @@ class Interceptor:
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
+        """Run the local update. An attack may run it on poisoned data."""
         return local(batch, states)
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
@@ -67,30 +67,42 @@ class DeviceGroup:
         """The group of the devices in some slots; None selects all."""
         if slots is None:
             return self
-        devices = [self.devices[i] for i in slots]
-        keys = [self.keys[i] for i in slots]
-        return replace(self, devices=tuple(devices), keys=tuple(keys))
+        devices = tuple(self.devices[slot] for slot in slots)
+        keys = tuple(self.keys[slot] for slot in slots)
+        return replace(self, devices=devices, keys=keys)
 
     def tasks(self, assignment: Assignment) -> TaskBatch:
+        """The tasks of all slots in a round, with their minibatches."""
         local = self.method.local
-        plan = assignment
-        shared = plan.round, plan.plan_id, plan.model, plan.full_round
-        subsets = plan.task_subsets(local.coding)
-        batch = TaskBatch(*shared, self.keys, plan.tasks, subsets, None, plan.steps, plan.buffers)
+        batch = TaskBatch(
+            round=assignment.round,
+            plan_id=assignment.plan_id,
+            model=assignment.model,
+            full_round=assignment.full_round,
+            keys=self.keys,
+            tasks=assignment.tasks,
+            subsets=assignment.task_subsets(local.coding),
+            steps=assignment.steps,
+            buffers=assignment.buffers,
+        )
         return local.minibatches.add_to(batch, local.objective)
 
     def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
         """The random draws with which some devices compress; they restart in every call."""
         restart = restarter(self._generator, Purpose.COMPRESSION, assignment.round)
-        return [Draws(partial(restart, self.keys[i]), assignment.mask_key(i)) for i in slots]
+        return [
+            Draws(partial(restart, self.keys[slot]), assignment.mask_key(slot)) for slot in slots
+        ]
 
     def compress(self, assignment: Assignment, messages: Sequence[Message]) -> Payloads:
         """Compress the vectors among the messages of all slots; pass on the others."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
-        vectors = [slot for slot, message in enumerate(messages) if not isinstance(message, _FINAL)]
+        vector_slots = [
+            slot for slot, message in enumerate(messages) if not isinstance(message, _FINAL)
+        ]
         for compressor in self.method.possible_compressors:
-            slots = [slot for slot in vectors if compressors[slot] is compressor]
+            slots = [slot for slot in vector_slots if compressors[slot] is compressor]
             draws = self.draws(assignment, slots)
             compressed = compress_all(compressor, [payloads[slot] for slot in slots], draws)
             for slot, payload in zip(slots, compressed, strict=True):
@@ -113,6 +125,7 @@ class DeviceRound(NamedTuple):
     trained: Sequence[StateVectors]  # the new optimizer states
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
+        """A device's estimator and optimizer state after it has sent this payload."""
         state = self.pending[slot]
         if payload is not None and learns_from_messages(self.method.estimator):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
@@ -120,7 +133,10 @@ class DeviceRound(NamedTuple):
             residual = self.residuals[slot]
             compressed = residual if isinstance(residual, np.ndarray) else decoded
             state = self.method.estimator.commit(compressed, decoded, state)
-        return {**state, **self.trained[slot]} if self.trained[slot] else state
+        optimizer_state = self.trained[slot]
+        if not optimizer_state:
+            return state
+        return {**state, **optimizer_state}
 
 
 # Gradients overflow if the model diverges. The server rejects payloads that are not finite.
@@ -133,19 +149,36 @@ def run_devices(
 ) -> DeviceRound:
     """Run the device stages for all slots, given each device's state before the round."""
     method = group.method
-    estimator = group.method.estimator
+    estimator = method.estimator
     gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
     if assignment.max_staleness and assignment.last_accepted is not None:
-        for gradient, last in zip(gradients, assignment.last_accepted, strict=True):
-            gradient.elapsed = assignment.round + 1 - last.next_round if last.next_round else 1
-    updates, updated = zip(*map(estimator.update, gradients, states), strict=True)
+        for gradient, accepted in zip(gradients, assignment.last_accepted, strict=True):
+            if accepted.next_round:
+                accepted_round = accepted.next_round - 1
+                gradient.elapsed = assignment.round - accepted_round
+            else:
+                gradient.elapsed = 1
+
+    updates = []
+    pending = []
+    for gradient, state in zip(gradients, states, strict=True):
+        update, new_state = estimator.update(gradient, state)
+        updates.append(update)
+        pending.append(new_state)
+
     residuals = list(interceptor.updates(updates))
-    pending = list(updated)
     for slot, message in enumerate(residuals):
         if not isinstance(message, _FINAL):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
-    payloads = group.compress(assignment, residuals)
-    return DeviceRound(method, gradients, residuals, payloads, pending, trained)
+
+    return DeviceRound(
+        method=method,
+        gradients=gradients,
+        residuals=residuals,
+        payloads=group.compress(assignment, residuals),
+        pending=pending,
+        trained=trained,
+    )
 
 
 @np.errstate(over="ignore", invalid="ignore")
@@ -160,22 +193,43 @@ def device_messages(
     interceptor = group.attacker(group, assignment, states)
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
     result = run_devices(group, assignment, before, interceptor)
-    sent = list(map(result.state_after, count(), result.payloads))
-    payloads = interceptor.messages(result.residuals, result.payloads)
-    all_steps = group.method.local.settings.steps
-    for slot, steps in enumerate(assignment.steps or ()):
-        if (payload := payloads[slot]) is not None and len(steps) < all_steps:
-            payloads[slot] = replace(payload, steps=len(steps))
-    for slot, local in enumerate(result.gradients if len(assignment.buffers) else ()):
-        # An attack may have chosen the buffers of its payload.
-        if (payload := payloads[slot]) and local.buffers is not None and not payload.buffers:
-            buffers = local.buffers.astype(group.method.initial_buffers.dtype, copy=False)
-            payloads[slot] = replace(payload, buffers=buffers.tobytes())
+    new_states = [result.state_after(slot, payload) for slot, payload in enumerate(result.payloads)]
 
-    attack_states = interceptor.attack_states
-    simulated = interceptor.simulated
-    after = {**states, **{i: DeviceState({}, {}, state) for i, state in simulated.items()}}
-    for device, state in zip(group.devices, sent, strict=True):
-        if state or device in attack_states or device in after:
-            after[device] = DeviceState(state, attack_states.get(device, {}), simulated.get(device))
+    payloads = interceptor.messages(result.residuals, result.payloads)
+    if assignment.steps:
+        _attach_steps(payloads, assignment.steps, group.method.local.settings.steps)
+    if len(assignment.buffers):
+        _attach_buffers(payloads, result.gradients, group.method.initial_buffers.dtype)
+
+    after = dict(states)
+    for device, simulated in interceptor.simulated.items():
+        after[device] = DeviceState(estimator={}, attack={}, simulated=simulated)
+    for device, state in zip(group.devices, new_states, strict=True):
+        if state or device in interceptor.attack_states or device in after:
+            after[device] = DeviceState(
+                estimator=state,
+                attack=interceptor.attack_states.get(device, {}),
+                simulated=interceptor.simulated.get(device),
+            )
     return group.method.local.outgoing(group.devices, payloads), after
+
+
+def _attach_steps(payloads: Payloads, steps: Sequence[Steps], full_steps: int) -> None:
+    """Add the number of local steps to the payloads of devices that stopped early, in place."""
+    for slot, taken in enumerate(steps):
+        payload = payloads[slot]
+        if payload is not None and len(taken) < full_steps:
+            payloads[slot] = replace(payload, steps=len(taken))
+
+
+def _attach_buffers(
+    payloads: Payloads, gradients: Sequence[LocalGradient], dtype: np.dtype[Any]
+) -> None:
+    """Add each device's trained buffers to its payload, in place."""
+    for slot, gradient in enumerate(gradients):
+        payload = payloads[slot]
+        if payload is None or gradient.buffers is None:
+            continue
+        if not payload.buffers:  # an attack may have set them already
+            buffers = gradient.buffers.astype(dtype, copy=False)
+            payloads[slot] = replace(payload, buffers=buffers.tobytes())

@@ -16,11 +16,11 @@ from comlad.rng import RandomStream, device_key, run_generator
 # probability below one in this number.
 _ROUNDS_PER_FAILURE = 10**6
 _DEFAULT_GRACE = 1.5
-# The limits without [devices] deadline_s, for the server and the simulated clock: the shortest wait
-# of a round, the longest silence, and the longest computation as a multiple of the median reply.
-SHORTEST_DEADLINE_S = 10.0
-SILENCE_S = 60.0
-COMPUTATION_FACTOR = 10
+# The server and the simulated clock apply these limits if [devices] deadline_s is not set.
+SHORTEST_DEADLINE_S = 10.0  # a round's deadline is never shorter
+SILENCE_S = 60.0  # the longest time for which a device may make no progress
+COMPUTATION_FACTOR = 10  # the longest computation, as a multiple of the median reply time
+
 _Groups = tuple[tuple[int, ...], ...]
 
 
@@ -89,16 +89,29 @@ class Devices(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
+        wait_s = self.final_wait_s
+        require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
+        self._check_byzantine()
+        self._check_participation()
+
+        require(self.command != (), "command", [], "must name a program")
+        if self.directory is not None:
+            has_command = self.command is not None
+            require(has_command, "directory", self.directory, "requires command", code="conflict")
+        self._check_weights()
+
+    def _check_byzantine(self) -> None:
         count = self.count
         byzantine = self.byzantine
         f = self.byzantine_count
-        wait_s = self.final_wait_s
-        require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
         if isinstance(byzantine, tuple):
-            are_ids = len(set(byzantine)) == f and all(0 <= i < count for i in byzantine)
-            require(are_ids, "byzantine", byzantine, f"must be distinct ids from 0 to {count - 1}")
+            are_distinct = len(set(byzantine)) == f
+            all_exist = all(0 <= device < count for device in byzantine)
+            requirement = f"must be distinct ids from 0 to {count - 1}"
+            require(are_distinct and all_exist, "byzantine", byzantine, requirement)
             requirement = "must be a number if redraw is true"
             require(not self.redraw, "byzantine", byzantine, requirement, code="conflict")
+
         minority = f"must be less than half of the {count} devices"
         require(f >= 0, "byzantine", f, "must be at least 0")
         require(2 * f < count, "byzantine", f, minority)
@@ -106,24 +119,27 @@ class Devices(Validated):
             check_tolerance("tolerate", self.tolerate)
         require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
         require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
+
+    def _check_participation(self) -> None:
+        count = self.count
         drawn = self.participants
-        quorum = self.quorum
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
-        is_valid = quorum is None or 1 <= quorum <= drawn
-        require(is_valid, "quorum", quorum, f"must be from 1 to {drawn}")
+        if self.quorum is not None:
+            require(1 <= self.quorum <= drawn, "quorum", self.quorum, f"must be from 1 to {drawn}")
+
         staleness = self.max_staleness
         grace = self.grace
         require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
         require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
-        require(self.command != (), "command", [], "must name a program")
-        is_valid = self.directory is None or self.command is not None
-        require(is_valid, "directory", self.directory, "requires command", code="conflict")
+
+    def _check_weights(self) -> None:
+        count = self.count
         if self.samples is not None:
-            is_valid = len(self.samples) == count and all(map(is_sample_count, self.samples))
+            are_counts = all(is_sample_count(samples) for samples in self.samples)
             requirement = f"must have {count} entries, each {SAMPLE_COUNT}"
-            require(is_valid, "samples", self.samples, requirement)
-        is_valid = self.cap is None or 1 / count <= self.cap <= 1
-        require(is_valid, "cap", self.cap, f"must be from 1/{count} to 1")
+            require(len(self.samples) == count and are_counts, "samples", self.samples, requirement)
+        if self.cap is not None:
+            require(1 / count <= self.cap <= 1, "cap", self.cap, f"must be from 1/{count} to 1")
 
     @property
     def byzantine_count(self) -> int:
@@ -139,6 +155,7 @@ class Devices(Validated):
 
     @property
     def participants(self) -> int:
+        """The number of devices that are drawn for each round."""
         return self.count if self.per_round is None else self.per_round
 
     @property
@@ -151,17 +168,22 @@ class Devices(Validated):
         """The quorum. By default an asynchronous round needs at least one honest reply."""
         if self.quorum is not None or not self.max_staleness:
             return self.quorum or 0
-        return min(self.tolerated + 1, -(-(self.per_round or self.count) // 2))
+        half = _ceil_divide(self.participants, 2)
+        return min(self.tolerated + 1, half)
 
     @property
     def grace_factor(self) -> float | None:
-        return self.grace or (_DEFAULT_GRACE if self.max_staleness else None)
+        """`grace` or its default; None if a round waits until its deadline."""
+        if self.grace is not None:
+            return self.grace
+        return _DEFAULT_GRACE if self.max_staleness else None
 
     @property
     def byzantine_per_round(self) -> int:
         """The mean number of Byzantine updates in a round, rounded up but kept a minority."""
-        mean = -(-self.byzantine_count * self.aggregated // self.count)
-        return min(mean, max((self.aggregated - 1) // 2, 1))
+        mean = _ceil_divide(self.byzantine_count * self.aggregated, self.count)
+        largest_minority = (self.aggregated - 1) // 2
+        return min(mean, max(largest_minority, 1))
 
     @property
     def tolerated_per_round(self) -> int:
@@ -180,8 +202,9 @@ class Devices(Validated):
         count = self.count
         f = self.tolerated
         drawn = self.aggregated
-        more = range(byzantine + 1, min(f, drawn) + 1)
-        return sum(comb(f, i) * comb(count - f, drawn - i) for i in more) / comb(count, drawn)
+        larger_counts = range(byzantine + 1, min(f, drawn) + 1)
+        ways = sum(comb(f, k) * comb(count - f, drawn - k) for k in larger_counts)
+        return ways / comb(count, drawn)
 
     def describe_participants(self) -> str | None:
         """Describe partial participation and its risk in one line; None if all participate."""
@@ -209,6 +232,7 @@ class Secrets:
 
     @cached_property
     def keys(self) -> tuple[bytes, ...]:
+        """The random key of each device, by id."""
         return tuple(device_key(self.seed, device) for device in range(self.devices.count))
 
     @cached_property
@@ -217,6 +241,7 @@ class Secrets:
         return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
 
     def byzantine(self, round: int) -> frozenset[int]:
+        """The devices that are Byzantine in a round."""
         if self.devices.redraw:
             return byzantine_devices(self.devices, self.seed, round)
         return self.always_byzantine
@@ -229,13 +254,18 @@ class Secrets:
         require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
         has_keys = all(self.keys[device] == key for device, key in keys.items())
         require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
-        if not self.devices.redraw and (honest := keys.keys() - self.always_byzantine):
+
+        if self.devices.redraw:
+            return
+        honest = keys.keys() - self.always_byzantine
+        if honest:
             message = f"device {min(honest)} is honest in this experiment"
             fix = "run it with comlad-device"
             raise ConfigError(f"{message}; {fix}", key="devices.byzantine", code="mismatch")
 
 
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
+    """The ids of the Byzantine devices. They depend on the round only with `redraw`."""
     if isinstance(devices.byzantine, tuple):
         return frozenset(devices.byzantine)
     rng = run_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
@@ -252,9 +282,8 @@ def draw_participants(
     """
     if devices.per_round is None:
         return None
-    order = (
-        run_generator(seed, RandomStream.PARTICIPANTS, round).permutation(devices.count).tolist()
-    )
+    rng = run_generator(seed, RandomStream.PARTICIPANTS, round)
+    order = rng.permutation(devices.count).tolist()
     if connected is not None:
         order = [device for device in order if device in connected]
     return tuple(sorted(order[: devices.per_round]))
@@ -263,13 +292,13 @@ def draw_participants(
 @cache
 def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
     """The smallest number of attackers that is almost never exceeded, capped below half."""
-    most = (drawn - 1) // 2
-    ways = 0
-    draws = comb(count, drawn)
-    for byzantine in range(min(f, drawn), 0, -1):  # `ways` counts draws with at least that many
+    largest_minority = (drawn - 1) // 2
+    all_draws = comb(count, drawn)
+    ways = 0  # the number of draws with at least `byzantine` attackers
+    for byzantine in range(min(f, drawn), 0, -1):
         ways += comb(f, byzantine) * comb(count - f, drawn - byzantine)
-        if ways * _ROUNDS_PER_FAILURE >= draws:
-            return min(byzantine, most)
+        if ways * _ROUNDS_PER_FAILURE >= all_draws:
+            return min(byzantine, largest_minority)
     return 0
 
 
@@ -280,10 +309,15 @@ def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Grou
     attacks only in the rounds for which they are drawn.
     """
     everyone = frozenset(range(devices.count))
-    is_redrawn = devices.redraw and devices.byzantine_count
+    is_redrawn = devices.redraw and devices.byzantine_count > 0
     byzantine = everyone if is_redrawn else byzantine_devices(devices, seed)
-    honest = _chunks(sorted(everyone - byzantine), per_process)
-    return honest, _chunks(sorted(byzantine), per_process)
+    honest_groups = _chunks(sorted(everyone - byzantine), per_process)
+    byzantine_groups = _chunks(sorted(byzantine), per_process)
+    return honest_groups, byzantine_groups
+
+
+def _ceil_divide(numerator: int, denominator: int) -> int:
+    return (numerator + denominator - 1) // denominator
 
 
 def _chunks(ids: list[int], size: int) -> _Groups:

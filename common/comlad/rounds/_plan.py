@@ -104,7 +104,9 @@ class Assignment:
 
     def with_steps(self, counts: Sequence[int], most: int) -> "Assignment":
         """Give each row's device a fixed number of local steps, where 0 means all `most`."""
-        return replace(self, steps=[range(k or most) for k in counts]) if any(counts) else self
+        if not any(counts):
+            return self
+        return replace(self, steps=[range(count or most) for count in counts])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -120,14 +122,19 @@ class RoundPlan(Assignment):
         """The slots of a process's participating devices; None if all of them participate."""
         if self.participants is None:
             return None
-        slots = tuple([slot for slot, i in enumerate(devices) if _contains(self.participants, i)])
+        slots = tuple(
+            slot for slot, device in enumerate(devices) if _contains(self.participants, device)
+        )
         return None if len(slots) == len(devices) else slots
 
     def assignment_for(self, devices: Sequence[int]) -> Assignment:
         """The part of the plan for the process that runs these devices."""
         slots = self.slots_for(devices)
-        accepted = self.last_accepted
         rows = list(devices) if slots is None else [devices[slot] for slot in slots]
+        last_accepted = None
+        if self.last_accepted is not None:
+            last_accepted = tuple(self.last_accepted[row] for row in rows)
+
         return Assignment(
             round=self.round,
             plan_id=self.plan_id,
@@ -138,7 +145,7 @@ class RoundPlan(Assignment):
             common_mask_key=self.common_mask_key,
             mask_keys=tuple(self.mask_keys[row] for row in rows) if self.mask_keys else (),
             full_round=self.full_round,
-            last_accepted=None if accepted is None else tuple(accepted[row] for row in rows),
+            last_accepted=last_accepted,
             max_staleness=self.max_staleness,
             buffers=self.buffers,
             slots=slots,
@@ -151,16 +158,21 @@ def plan_round(
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = run_generator(method.seed, RandomStream.PLAN, state.round)
     # The order of the draws is part of the result. `draw_tasks` repeats the first one.
-    tasks, drawn = method.coding.draw(method.device_count, rng)
+    tasks, drawn_permutation = method.coding.draw(method.device_count, rng)
     plan_id = int(rng.integers(2**32))
     common_mask_key, mask_keys = method.draw_mask_keys(rng, state.round)
-    full_round = method.draw_full_round(rng, bool(state.last_accepted))
+    full_round = method.draw_full_round(rng, has_replies=bool(state.last_accepted))
+
     model, checksum = method.downlink.broadcast(state.model, state.sent, state.round)
-    permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn)
-    accepted = None
-    none = LastAccepted()
+    permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn_permutation)
+
+    last_accepted = None
     if method.state.on_devices:
-        accepted = tuple([state.last_accepted.get(i, none) for i in range(method.device_count)])
+        no_reply = LastAccepted()
+        last_accepted = tuple(
+            state.last_accepted.get(device, no_reply) for device in range(method.device_count)
+        )
+
     return RoundPlan(
         round=state.round,
         plan_id=plan_id,
@@ -171,7 +183,7 @@ def plan_round(
         common_mask_key=common_mask_key,
         mask_keys=mask_keys,
         full_round=full_round,
-        last_accepted=accepted,
+        last_accepted=last_accepted,
         max_staleness=max_staleness,
         buffers=state.buffers,
         participants=participants,
@@ -183,9 +195,10 @@ def plan_round(
 
 def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
     """Draw T and p_t of a round exactly as `plan_round` does; both have shape (N,)."""
-    return method.coding.draw(method.device_count, run_generator(seed, RandomStream.PLAN, round))
+    rng = run_generator(seed, RandomStream.PLAN, round)
+    return method.coding.draw(method.device_count, rng)
 
 
 def _contains(ascending: _Ids, device: int) -> bool:
     position = bisect_left(ascending, device)
-    return ascending[position : position + 1] == (device,)
+    return position < len(ascending) and ascending[position] == device

@@ -47,13 +47,16 @@ class Replies:
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""
-        earlier_rounds = self.cohort.earlier_rounds
-        return self.plans[min(map(self.cohort.round_of, devices))] if earlier_rounds else self.plan
+        if not self.cohort.earlier_rounds:
+            return self.plan
+        earliest = min(self.cohort.round_of(device) for device in devices)
+        return self.plans[earliest]
 
     def accept(self, device: int, values: Buffer, indices: bytes, steps: int = 0) -> None:
         """Accept a single reply, or raise the error that `accept_all` finds."""
-        for error in self.accept_all([(device, values, indices)], [steps]).values():
-            raise error
+        errors = self.accept_all([(device, values, indices)], steps=[steps])
+        if errors:
+            raise errors[0]
 
     def accept_all(
         self, replies: Sequence[Reply], steps: Sequence[int] = (), buffers: Sequence[bytes] = ()
@@ -64,10 +67,11 @@ class Replies:
         unless a custom compressor or a hook has a bug, which must not lose the other replies.
         `steps` has the `Payload.steps` that each reply claims, and `buffers` its `Payload.buffers`.
         """
-        errors = dict[int, Exception]()
-        seen = set[int]()
+        errors: dict[int, Exception] = {}
+        seen: set[int] = set()
         missing = self.cohort.missing
-        by_format = defaultdict[int, list[tuple[int, Reply]]](list)
+        # The replies to decode, by the identity of their compressor and then by position.
+        by_compressor: dict[int, list[tuple[int, Reply]]] = defaultdict(list)
         for position, (device, values, indices) in enumerate(replies):
             try:
                 if device in missing and device not in seen:
@@ -75,20 +79,21 @@ class Replies:
                     if steps and steps[position]:
                         self._claim_steps(device, steps[position])
                     self._read_buffers(device, buffers[position] if buffers else b"")
-                    for hook in self._hooks:
-                        indices = hook.received(device, values, indices)  # noqa: PLW2901
-                    reply = device, values, indices
-                    by_format[id(self.compressors[device])].append((position, reply))
+                    reply = self._apply_hooks(device, values, indices)
+                    compressor = self.compressors[device]
+                    by_compressor[id(compressor)].append((position, reply))
                 elif device in self.cohort.ignored:
                     self.cohort.ignored.remove(device)
                 else:
                     raise self.not_expected(device)
             except Exception as error:
                 errors[position] = error
-        size = max(_BLOCK // self.method.width, 1)
-        for group in by_format.values():
-            for start in range(0, len(group), size):
-                errors |= self._decode(dict(group[start : start + size]))
+
+        batch_size = max(_BLOCK // self.method.width, 1)
+        for group in by_compressor.values():
+            for start in range(0, len(group), batch_size):
+                batch = dict(group[start : start + batch_size])
+                errors.update(self._decode(batch))
         return dict(sorted(errors.items()))
 
     def reject(self, device: int, error: MessageError) -> None:
@@ -106,8 +111,14 @@ class Replies:
         reason = f"device {device} does not participate in round {self.plan.round}"
         return MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
 
+    def _apply_hooks(self, device: int, values: Buffer, indices: bytes) -> Reply:
+        """Show a reply to the hooks, which remove their trailers from its index bytes."""
+        for hook in self._hooks:
+            indices = hook.received(device, values, indices)
+        return device, values, indices
+
     def _claim_steps(self, device: int, steps: int) -> None:
-        """Keep a claim for audits and replays. It never affects the aggregate."""
+        """Record a device's claimed step count. It is used by audits and replays only."""
         local = self.method.local.settings
         if local.budget_s is None or steps >= local.steps:
             allowed = f"below {local.steps}" if local.budget_s else "0 without a time budget"
@@ -115,6 +126,7 @@ class Replies:
         self.cohort.steps[device] = steps
 
     def _read_buffers(self, device: int, data: bytes) -> None:
+        """Store a reply's buffers. Empty data means that they are unchanged from the plan."""
         if data:
             self.buffers[device] = read_buffers(data, self.method.initial_buffers)
         elif len(self.plan.buffers):
@@ -128,23 +140,33 @@ class Replies:
         except Exception as error:
             if len(replies) == 1:
                 return dict.fromkeys(replies, error)
-            found = (self._decode({position: reply}) for position, reply in replies.items())
-            return {position: error for each in found for position, error in each.items()}
+            errors: dict[int, Exception] = {}
+            for position, reply in replies.items():
+                errors.update(self._decode({position: reply}))
+            return errors
+
         self.collector.add(devices, payloads)
         self.cohort.accept(*devices)
         if self.method.state.is_identified_by_reply:
-            self.checksums.update(zip(devices, map(zlib.crc32, values), strict=True))
+            for device, value_bytes in zip(devices, values, strict=True):
+                self.checksums[device] = zlib.crc32(value_bytes)
         return {}
 
     def _read(self, devices: Sequence[int], sent: list[tuple[Buffer, bytes]]) -> Sequence[Payload]:
+        """Decode each device's values and indices; raises MessageError if any are invalid."""
         compressor = self.compressors[devices[0]]
         width = self.method.width
         masks: list[Any] = [None] * len(devices)
         if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
-            masks = [mask_for(compressor, width, self.plan_of(i).mask_key(i)) for i in devices]
+            keys = [self.plan_of(device).mask_key(device) for device in devices]
+            masks = [mask_for(compressor, width, key) for key in keys]
         payloads = read_all(compressor, sent, width, masks)
-        values = [payload.values for payload in payloads]  # a single one may be too long to copy
-        _require_finite(np.concatenate(values) if len(values) > 1 else values[0], self.method.dtype)
+
+        if len(payloads) == 1:  # a single vector may be too long to copy
+            values = payloads[0].values
+        else:
+            values = np.concatenate([payload.values for payload in payloads])
+        _require_finite(values, self.method.dtype)
         return payloads
 
 
@@ -168,7 +190,8 @@ class _Copies:
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
         for device, payload in zip(devices, payloads, strict=True):
             indices = None if payload.indices is None else payload.indices.copy()
-            self._payloads[device] = Payload(spooled(payload.values.copy()), b"", indices)
+            values = spooled(payload.values.copy())
+            self._payloads[device] = Payload(values, value_bytes=b"", indices=indices)
 
     def take(self, devices: Sequence[int]) -> list[Payload]:
         return [self._payloads.pop(device) for device in devices]
@@ -182,7 +205,7 @@ def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
         if block.itemsize > dtype.itemsize:
             block = block.astype(dtype)
         if not is_finite(block):
-            position = start + int(np.isfinite(block).argmin())
+            position = start + int(np.isfinite(block).argmin())  # the first non-finite value
             value = values[position]
             problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
             reason = f"value {position} of the reply {problem} ({value})"

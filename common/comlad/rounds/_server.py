@@ -7,16 +7,17 @@ follows FedVARP (Jhunjhunwala et al., UAI 2022) and, with a robust aggregator, d
 aggregation (arXiv 2509.02970). Expiry is our addition.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from typing import Any
 
 import numpy as np
 
 from comlad.aggregation import Context, aggregate_buffers
 from comlad.compression import Payload
 from comlad.estimators import Vector, aggregates_messages
-from comlad.method import AggregatorInput, Skipped, is_finite
+from comlad.method import AggregatorInput, Method, Skipped, is_finite
 from comlad.process.memory import spooled
 from comlad.rng import RandomStream, run_generator
 from comlad.rounds._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
@@ -57,34 +58,31 @@ def close_round(
     if plan.max_staleness:
         state = _cache_replies(state, replies)
     if isinstance(tally, TooFew):
-        return state, Outcome(tally.reason)
+        return state, Outcome(skipped=tally.reason)
 
+    # `advanced` has the estimator states that become valid if the round makes a step.
     if plan.max_staleness:
-        collector = method.aggregator.open(tally.devices, b"")
-        updates = state.cache.updates
-        cached = [Payload(updates[i].values, b"", updates[i].indices) for i in tally.devices]
-        collector.add(tally.devices, cached)
-        vectors = collector.take(tally.devices)
+        vectors = _cached_vectors(method, state.cache, tally.devices)
         advanced = state
     else:
         vectors = replies.collector.take(tally.devices)
         advanced = reconstruct(state, replies, tally.devices, vectors)
-    # Created on demand: most aggregators draw only to break ties, if at all.
-    generator = cache(partial(run_generator, method.seed, RandomStream.AGGREGATION, plan.round))
-    context = Context(tally.f, generator, tally.devices, state.aggregate, tally.weights)
-    context = method.aggregator.aggregation.simplified(context, len(tally.devices))
-    given = context, method.seed, plan.round, plan.tasks
-    result = method.aggregator(vectors, AggregatorInput(*given, state.aggregator_state, measure))
+    result = method.aggregator(vectors, _aggregator_input(state, replies, tally, measure=measure))
     del vectors  # free them before the step allocates a model
 
     def skip(reason: str) -> tuple[ServerState, Outcome]:
         unchanged = replace(state, aggregator_state=result.state)
-        return unchanged, Outcome(reason, result.suspects, result.decode_failed)
+        outcome = Outcome(
+            skipped=reason, suspects=result.suspects, decode_failed=result.decode_failed
+        )
+        return unchanged, outcome
 
     if isinstance(result.values, Skipped):
         return skip(result.values.reason)
-    if not is_finite(buffers := _new_buffers(state, replies, tally)):
+    buffers = _new_buffers(state, replies, tally)
+    if not is_finite(buffers):
         return skip("the new buffers would not be finite")
+
     stepped = method.optimizer(
         state.model,
         result.values,
@@ -96,30 +94,73 @@ def close_round(
     if isinstance(stepped, Skipped):
         return skip(stepped.reason)
 
-    mask_key = plan.common_mask_key
+    sent = method.downlink.advance(
+        state.sent, state.model, stepped, round=plan.round, mask_key=plan.common_mask_key
+    )
     new_state = replace(
         advanced,
         model=stepped.model,
         aggregate=result.kept,
         aggregator_state=result.state,
         step_state=stepped.state,
-        sent=method.downlink.advance(state.sent, state.model, stepped, plan.round, mask_key),
+        sent=sent,
         cache=state.cache if plan.max_staleness else EMPTY_CACHE,
         buffers=buffers,
     )
-    distances = dict(zip(tally.devices, result.distances, strict=False))
-    return new_state, Outcome(None, result.suspects, result.decode_failed, distances, stepped.norm)
+    outcome = Outcome(
+        suspects=result.suspects,
+        decode_failed=result.decode_failed,
+        distances=dict(zip(tally.devices, result.distances, strict=False)),
+        update_norm=stepped.norm,
+    )
+    return new_state, outcome
+
+
+def _cached_vectors(method: Method, update_cache: UpdateCache, devices: Sequence[int]) -> Any:
+    """The cached updates of these devices, in the form that the aggregator stage expects."""
+    collector = method.aggregator.open(devices, mask_key=b"")
+    updates = [update_cache.updates[device] for device in devices]
+    payloads = [
+        Payload(update.values, value_bytes=b"", indices=update.indices) for update in updates
+    ]
+    collector.add(devices, payloads)
+    return collector.take(devices)
+
+
+def _aggregator_input(
+    state: ServerState, replies: Replies, tally: Tally, *, measure: bool
+) -> AggregatorInput:
+    method = replies.method
+    plan = replies.plan
+    # The generator is created on demand: most aggregators draw only to break ties, if at all.
+    generator = cache(partial(run_generator, method.seed, RandomStream.AGGREGATION, plan.round))
+    context = Context(
+        f=tally.f,
+        generator=generator,
+        devices=tally.devices,
+        previous=state.aggregate,
+        weights=tally.weights,
+    )
+    return AggregatorInput(
+        context=method.aggregator.aggregation.simplified(context, len(tally.devices)),
+        seed=method.seed,
+        round=plan.round,
+        tasks=plan.tasks,
+        state=state.aggregator_state,
+        measure=measure,
+    )
 
 
 def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
     """Aggregate the buffers that came with the round's updates, including the cached ones."""
     if not len(state.buffers):
         return state.buffers
-    cached = {i: update.buffers for i, update in state.cache.updates.items()}
-    sent = cached if replies.plan.max_staleness else replies.buffers
-    rows = np.array([sent[i] for i in tally.devices])
-    robust = replies.method.robust_buffers
-    return aggregate_buffers(rows, tally.weights, robust=robust).astype(state.buffers.dtype)
+    if replies.plan.max_staleness:
+        rows = np.array([state.cache.updates[device].buffers for device in tally.devices])
+    else:
+        rows = np.array([replies.buffers[device] for device in tally.devices])
+    buffers = aggregate_buffers(rows, tally.weights, robust=replies.method.robust_buffers)
+    return buffers.astype(state.buffers.dtype)
 
 
 def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
@@ -131,22 +172,30 @@ def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
     cohort = replies.cohort
     devices = sorted(cohort.accepted)
     payloads = replies.collector.take(devices)
-    updates = {i: state.cache.updates[i] for i in cohort.counted - cohort.accepted}
+
+    still_cached = cohort.counted - cohort.accepted
+    updates = {device: state.cache.updates[device] for device in still_cached}
     for device, payload in zip(devices, payloads, strict=True):
-        round = cohort.round_of(device)
-        buffers = replies.buffers.get(device)
-        updates[device] = CachedUpdate(round, payload.values, payload.indices, buffers)
+        updates[device] = CachedUpdate(
+            round=cohort.round_of(device),
+            values=payload.values,
+            indices=payload.indices,
+            buffers=replies.buffers.get(device),
+        )
+
     if aggregates_messages(method.estimator):
-        state = reconstruct(state, replies, devices, ())
-    else:
+        state = reconstruct(state, replies, devices, vectors=())
+    else:  # cache the server's estimates instead of the messages
         rows = [np.empty(method.width, method.dtype) for _ in devices]
         for row, payload in zip(rows, payloads, strict=True):
             payload.write_to(row)
-        state = reconstruct(state, replies, devices, rows)
+        state = reconstruct(state, replies, devices, vectors=rows)
         for device, row in zip(devices, rows, strict=True):
             values = _shared(row, state.estimator_states.get(device, {}))
             updates[device] = updates[device]._replace(values=values, indices=None)
-    return replace(state, cache=UpdateCache(updates, frozenset(cohort.faulty - cohort.excluded)))
+
+    rejected = frozenset(cohort.faulty - cohort.excluded)
+    return replace(state, cache=UpdateCache(updates, rejected))
 
 
 def _shared(estimate: Vector, state: Mapping[str, Vector]) -> Vector:

@@ -75,20 +75,21 @@ def reconstruct(
     if not aggregates_messages(estimator):
         for row, device in zip(vectors, devices, strict=True):
             context = ServerContext(replies.plan_of(device).full_round, state.aggregate)
-            row[:], new = estimator.reconstruct(row, states.get(device, {}), context)
+            row[:], new_state = estimator.reconstruct(row, states.get(device, {}), context)
             if not np.isfinite(row).all():  # such a state would never be finite again
                 del checksums[device]
                 continue
-            checksums[device] = fingerprint(new, estimator.replicated) or 0
-            if new:
-                states[device] = new
+            checksums[device] = fingerprint(new_state, estimator.replicated) or 0
+            if new_state:
+                states[device] = new_state
     if not layout.is_stateful:
         return state
+
     # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
     accepted = {} if estimator.uses_previous else dict(state.last_accepted)
-    for device, checksum in checksums.items():
-        own = replies.checksums.get(device, checksum)
-        accepted[device] = LastAccepted(round_of(device) + 1, own)
+    for device, state_checksum in checksums.items():
+        checksum = replies.checksums.get(device, state_checksum)
+        accepted[device] = LastAccepted(next_round=round_of(device) + 1, checksum=checksum)
     return replace(state, estimator_states=states, last_accepted=accepted)
 
 
@@ -111,12 +112,12 @@ def states_after_round(
         next_round = server_state.last_accepted.get(device, LastAccepted()).next_round
         if new is old and next_round:  # the device did not participate, and keeps its state
             continue
-        expected = (
-            earlier_rounds[device] + 1
-            if earlier_rounds and device in earlier_rounds
-            else server_state.round
-        )
-        if next_round != expected and new.estimator:  # not accepted in this round
+
+        if earlier_rounds and device in earlier_rounds:
+            is_accepted = next_round == earlier_rounds[device] + 1
+        else:
+            is_accepted = next_round == server_state.round
+        if not is_accepted and new.estimator:
             # With Byz-VR-MARINA a device that missed a step starts again without a state.
             states[device] = new.rolled_back(old.estimator if next_round else {})
         if device in missing:
@@ -157,6 +158,7 @@ class StateHistory:
             self._return_to(assignment.round)
         if assignment.last_accepted is None:
             return self._latest, ()
+
         states = dict(self._latest)
         lost = []
         for slot, device in enumerate(devices):
@@ -166,13 +168,14 @@ class StateHistory:
                 lost.append(slot)
                 estimator = {}
             newest = self._latest.get(device, NO_STATE)
-            if newest.estimator is not estimator and (newest.estimator or estimator):
+            both_empty = not newest.estimator and not estimator
+            if newest.estimator is not estimator and not both_empty:
                 states[device] = newest.rolled_back(estimator)
         return states, tuple(lost)
 
     def recover(self, device: int, accepted: LastAccepted, state: StateVectors) -> None:
         """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
-        self._recovered[device] = accepted, state
+        self._recovered[device] = (accepted, state)
 
     def forget_recovered(self) -> None:
         """Drop the unused replacements, because a restarted server may have no record of them."""
@@ -203,20 +206,22 @@ class StateHistory:
                 if payload is not None
             }
         accepted = dict(zip(devices, assignment.last_accepted or (), strict=False))
-        for device in after if assignment.slots is None else devices:
+
+        # If the whole process participates, the states simulated for other devices are kept too.
+        updated_devices = after if assignment.slots is None else devices
+        for device in updated_devices:
             old = before.get(device, NO_STATE)
             state = after.get(device, NO_STATE)
             if state is old and device not in accepted:
                 continue
             entries = self._entries.setdefault(device, {})
-            entries[next(reversed(entries), 0)] = _Entry(old, accepted.get(device))
+            newest_round = next(reversed(entries), 0)
+            entries[newest_round] = _Entry(old, accepted.get(device))
             entries[assignment.round + 1] = _Entry(state, replies.get(device))
-            needed = set(list(entries)[-_NEWEST:])
-            for round in checkpoints:
-                # An asynchronous reply may still have been in transit at the checkpoint.
-                earlier = [first for first in entries if first <= round]
-                needed.update(earlier[-2 if assignment.max_staleness else -1 :])
-            self._entries[device] = {first: e for first, e in entries.items() if first in needed}
+            self._entries[device] = _needed_entries(
+                entries, checkpoints, is_asynchronous=assignment.max_staleness > 0
+            )
+
         self._latest = dict(after)
         self._next_round = assignment.round + 1
         self._recovery_rounds |= dict.fromkeys(self._recovered, assignment.round)
@@ -225,18 +230,25 @@ class StateHistory:
     def to_json(self, name_of: Callable[[NDArray[Any]], str]) -> dict[str, Any]:
         """The history after `add` as a JSON object, with names in place of its vectors."""
 
-        def named(state: DeviceState) -> list[Any]:
-            return [part and {key: name_of(part[key]) for key in part} for part in state]
+        def with_names(state: DeviceState) -> list[dict[str, str] | None]:
+            fields: list[dict[str, str] | None] = []
+            for vectors in state:
+                if vectors is None:
+                    fields.append(None)
+                else:
+                    fields.append({key: name_of(vector) for key, vector in vectors.items()})
+            return fields
 
+        latest = [(device, with_names(state)) for device, state in self._latest.items()]
+        rows = []
+        for device, entries in self._entries.items():
+            for first_round, entry in entries.items():
+                rows.append((device, first_round, with_names(entry.state), entry.last_accepted))
         return {
             "next_round": self._next_round,
-            "recovery_rounds": [*self._recovery_rounds.items()],
-            "latest": [(device, named(state)) for device, state in self._latest.items()],
-            "entries": [
-                (device, first, named(entry.state), entry.last_accepted)
-                for device, entries in self._entries.items()
-                for first, entry in entries.items()
-            ],
+            "recovery_rounds": list(self._recovery_rounds.items()),
+            "latest": latest,
+            "entries": rows,
         }
 
     @classmethod
@@ -244,20 +256,29 @@ class StateHistory:
         cls, table: Mapping[str, Any], read: Callable[[str], NDArray[Any]]
     ) -> "StateHistory":
         """Restore the output of `to_json`; `read` returns the vector for a name."""
-        shared: dict[str, Any] = {}  # `states_before` compares states by their identity
+        # Equal names must give the same object, because `states_before` compares by identity.
+        restored: dict[str, StateVectors] = {}
 
-        def state(parts: list[Any]) -> DeviceState:
-            for part in parts:
-                shared.setdefault(repr(part), part and {key: read(part[key]) for key in part})
-            return DeviceState(*(shared[repr(part)] for part in parts))
+        def read_vectors(names: Mapping[str, str]) -> StateVectors:
+            vectors = {key: read(name) for key, name in names.items()}
+            return restored.setdefault(repr(names), vectors)
+
+        def read_state(fields: list[Any]) -> DeviceState:
+            estimator, attack, simulated = fields
+            return DeviceState(
+                estimator=read_vectors(estimator),
+                attack=read_vectors(attack),
+                simulated=None if simulated is None else read_vectors(simulated),
+            )
 
         history = cls()
         history._next_round = table["next_round"]
         history._recovery_rounds = dict(table["recovery_rounds"])
-        history._latest = {device: state(parts) for device, parts in table["latest"]}
-        for device, first, parts, accepted in table["entries"]:
-            entry = _Entry(state(parts), accepted and LastAccepted(*accepted))
-            history._entries.setdefault(device, {})[first] = entry
+        history._latest = {device: read_state(fields) for device, fields in table["latest"]}
+        for device, first_round, fields, accepted in table["entries"]:
+            last_accepted = LastAccepted(*accepted) if accepted else None
+            entries = history._entries.setdefault(device, {})
+            entries[first_round] = _Entry(read_state(fields), last_accepted)
         return history
 
     def _return_to(self, round: int) -> None:
@@ -270,7 +291,11 @@ class StateHistory:
                 entries.clear()
             while entries and next(reversed(entries)) > round:
                 entries.popitem()
-            self._latest[device] = next(reversed(entries.values())).state if entries else NO_STATE
+            if entries:
+                newest = next(reversed(entries.values()))
+                self._latest[device] = newest.state
+            else:
+                self._latest[device] = NO_STATE
         self._next_round = round
 
     def _state_after(
@@ -279,13 +304,34 @@ class StateHistory:
         """The state after the last accepted reply, verified by checksum; None if lost."""
         if not accepted.next_round:
             return {}
+
         for next_round, entry in reversed(self._entries.get(device, {}).items()):
             state = entry.state.estimator
             if entry.last_accepted is None:
                 is_wanted = next_round == accepted.next_round
-            elif (is_wanted := entry.last_accepted == accepted) and not estimator.replicated:
-                return state
+            else:
+                is_wanted = entry.last_accepted == accepted
+                if is_wanted and not estimator.replicated:  # there is no fingerprint to verify
+                    return state
             if is_wanted and fingerprint(state, estimator.replicated) == accepted.checksum:
                 return state
-        reply, state = self._recovered.get(device, (None, {}))
-        return state if reply == accepted else None
+
+        if device in self._recovered:
+            valid_after, state = self._recovered[device]
+            if valid_after == accepted:
+                return state
+        return None
+
+
+def _needed_entries(
+    entries: Mapping[int, _Entry], checkpoints: Collection[int], *, is_asynchronous: bool
+) -> dict[int, _Entry]:
+    """Select a device's newest states, and its states at the server's checkpoints."""
+    # An asynchronous reply may still have been in transit at a checkpoint.
+    per_checkpoint = 2 if is_asynchronous else 1
+    rounds = list(entries)
+    needed = set(rounds[-_NEWEST:])
+    for checkpoint in checkpoints:
+        earlier = [round for round in rounds if round <= checkpoint]
+        needed.update(earlier[-per_checkpoint:])
+    return {round: entry for round, entry in entries.items() if round in needed}
