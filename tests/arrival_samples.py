@@ -5,7 +5,8 @@ from math import inf
 from typing import Any
 
 from comlad.rounds import Cohort, Roster
-from comlad.session import ArrivalSource, SimulatedProcesses
+from comlad.session import ArrivalSource
+from comlad.session._arrivals import SimulatedProcesses
 
 
 class Timetable(ArrivalSource):

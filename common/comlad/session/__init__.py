@@ -1,6 +1,9 @@
-"""A whole run: the server's sequence of rounds, its simulation in one process, and snapshots."""
+"""A whole run: the server's sequence of rounds, its simulation in one process, and snapshots.
 
-from comlad.session._arrivals import ArrivalSource, RecordedArrivals, SimulatedProcesses
+Read `_session.py` first: both engines drive a `Session`. `Simulation` adds in-process devices.
+"""
+
+from comlad.session._arrivals import ArrivalSource, RecordedArrivals
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best
 from comlad.session._session import Job, Session
@@ -15,7 +18,6 @@ __all__ = [
     "OpenRound",
     "RecordedArrivals",
     "Session",
-    "SimulatedProcesses",
     "Simulation",
     "Snapshot",
 ]

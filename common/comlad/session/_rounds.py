@@ -27,7 +27,7 @@ class OpenRound:
         self.inbox = Inbox(replies, self.byte_count)
 
     def replay(self, recorded: Participation) -> None:
-        """Exclude the devices and reject the replies that a recorded round did."""
+        """Apply the exclusions, rejections, arrivals and reports of a recorded round."""
         for device in recorded.excluded:
             self.cohort.exclude(device, recorded.rejected.get(device, ""))
         for device in recorded.rejected.keys() & self.cohort.missing:
@@ -49,8 +49,14 @@ class ClosedRound(NamedTuple):
         """The outcome for each device, without the fields of hooks."""
         cohort = self.opened.cohort
         max_staleness = self.opened.plan.max_staleness
-        # A hostile device may reply to the open round without having been sent it.
-        arrived = cohort.arrived | cohort.accepted if max_staleness else set()
+        arrived: set[int] = set()
+        sent: set[int] = set()
+        if max_staleness:
+            # A hostile device may reply to the open round without having been sent it.
+            arrived = cohort.arrived | cohort.accepted
+            replied_to_this_round = arrived - cohort.earlier_rounds.keys()
+            sent = cohort.sent | replied_to_this_round
+
         return Participation(
             missing=frozenset(cohort.missing - self.pending),
             rejected=dict(cohort.rejected),
@@ -61,9 +67,7 @@ class ClosedRound(NamedTuple):
             excluded=frozenset(cohort.excluded),
             steps=cohort.steps,
             max_staleness=max_staleness,
-            sent=frozenset(
-                cohort.sent | (arrived - cohort.earlier_rounds.keys()) if max_staleness else ()
-            ),
+            sent=frozenset(sent),
             arrived={device: cohort.round_of(device) for device in arrived},
             pending=self.pending,
             too_late=cohort.too_late,

@@ -28,21 +28,30 @@ class Selection(NamedTuple):
 
     @property
     def should_stop(self) -> bool:
+        """True if `patience` evaluations in a row have not improved on the best model."""
         return self.settings.patience is not None and self.stale >= self.settings.patience
 
     def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
         """Forget the best model if it comes from a discarded round."""
         if rollback is None or rollback.restored is None or self.best is None:
             return self
-        return Selection(self.settings) if self.best.rounds > rollback.restored else self
+        if self.best.rounds > rollback.restored:
+            return Selection(self.settings)
+        return self
 
     def after_server(self, state: ServerState, metrics: Metrics) -> "Selection":
         """Consider a model that the server has evaluated."""
-        if (name := self.settings.monitored) is None or name not in metrics:
+        name = self.settings.monitored
+        if name is None or name not in metrics:
             return self
-        if (value := metrics[name]) is None:  # not finite
+        value = metrics[name]
+        if value is None:  # not finite
             return self._replace(stale=self.stale + 1)
-        return self._after(Best(state.round, value, state.model, state.buffers, {}))
+
+        candidate = Best(
+            rounds=state.round, value=value, model=state.model, buffers=state.buffers, by_device={}
+        )
+        return self._consider(candidate)
 
     def after_sites(self, state: ServerState | RoundPlan, sites: SiteEvaluation) -> "Selection":
         """Consider a model that devices have evaluated.
@@ -51,40 +60,64 @@ class Selection(NamedTuple):
         much wider than one round's progress. Models are therefore compared by the trimmed mean of
         each device's change: a model wins if all honest devices prefer it, and loses if none does.
         """
-        if not (monitored := self.settings.monitored or "").startswith(SITE_PREFIX):
+        monitored = self.settings.monitored
+        if monitored is None or not monitored.startswith(SITE_PREFIX):
             return self
         name = monitored.removeprefix(SITE_PREFIX)
+        values = {
+            device: metrics[name] for device, metrics in sites.reports.items() if name in metrics
+        }
+        value = sites.mean(values, sites.expected)
+        if value is None:
+            return self
+
         best = self.best
         change = None
-        values = {i: metrics[name] for i, metrics in sites.reports.items() if name in metrics}
-        if (value := sites.mean(values, sites.expected)) is None:
-            return self
         if best is not None:
             if best.rounds == state.round:  # a resumed run may evaluate a model again
                 return self
-            changes = {i: values[i] - best.by_device[i] for i in values if i in best.by_device}
+            changes = {
+                device: values[device] - best.by_device[device]
+                for device in values
+                if device in best.by_device
+            }
             change = sites.mean(changes, sites.expected & best.expected)
-        new = Best(state.round, value, state.model, state.buffers, values, sites.expected)
-        return self._after(new, change)
 
-    def _after(self, new: Best, change: float | None = None) -> "Selection":
+        candidate = Best(
+            rounds=state.round,
+            value=value,
+            model=state.model,
+            buffers=state.buffers,
+            by_device=values,
+            expected=sites.expected,
+        )
+        return self._consider(candidate, change)
+
+    def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
+        """Keep the better model. `change` defaults to the candidate's value minus the best one."""
         if self.best is not None:
-            change = new.value - self.best.value if change is None else change
-            if (change if self.settings.maximize else -change) <= (self.settings.min_delta or 0):
+            if change is None:
+                change = candidate.value - self.best.value
+            improvement = change if self.settings.maximize else -change
+            min_improvement = self.settings.min_delta or 0
+            if improvement <= min_improvement:
                 return self._replace(stale=self.stale + 1)
-        return self._replace(best=new, stale=0)
+        return self._replace(best=candidate, stale=0)
 
     def summary(self) -> dict[str, Any]:
         """The key `best` of summary.json; empty if there is no best model."""
-        if (best := self.best) is None:
+        best = self.best
+        if best is None:
             return {}
         metric = self.settings.monitored
         return {"best": {"metric": metric, "value": best.value, "rounds": best.rounds}}
 
     def state(self) -> HookState:
-        if (best := self.best) is None:
+        """The values and arrays that a snapshot saves; empty if there is no best model."""
+        best = self.best
+        if best is None:
             return HookState({}, {})
-        values = best.rounds, best.value, [*best.by_device.items()], sorted(best.expected)
+        values = (best.rounds, best.value, list(best.by_device.items()), sorted(best.expected))
         saved = {"goal": self._goal, "stale": self.stale, "best": values}
         return HookState(saved, {"model": best.model, "buffers": best.buffers})
 
@@ -93,11 +126,17 @@ class Selection(NamedTuple):
         if saved is None or saved.values.get("goal") != self._goal:
             return self
         rounds, value, by_device, expected = saved.values["best"]
-        model = saved.arrays["model"]
-        buffers = saved.arrays["buffers"]
-        best = Best(rounds, value, model, buffers, dict(by_device), frozenset(expected))
+        best = Best(
+            rounds=rounds,
+            value=value,
+            model=saved.arrays["model"],
+            buffers=saved.arrays["buffers"],
+            by_device=dict(by_device),
+            expected=frozenset(expected),
+        )
         return self._replace(best=best, stale=saved.values["stale"])
 
     @property
     def _goal(self) -> list[object]:
+        """The settings that must be unchanged for a saved best model to stay comparable."""
         return [self.settings.minimize, self.settings.maximize, self.settings.samples]

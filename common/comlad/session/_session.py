@@ -56,13 +56,16 @@ class Job(Protocol):
     """The interface through which a session sees a run; `comlad.experiment.prepare` makes one."""
 
     @property
-    def method(self) -> Method: ...
+    def method(self) -> Method:
+        """The stages of each round."""
 
     @property
-    def rounds(self) -> int: ...
+    def rounds(self) -> int:
+        """T, the configured number of rounds."""
 
     @property
-    def evaluation(self) -> Evaluation: ...
+    def evaluation(self) -> Evaluation:
+        """The [evaluation] table."""
 
     @property
     def samples(self) -> Mapping[int, int]:
@@ -85,7 +88,8 @@ class Job(Protocol):
     def initial_buffers(self) -> Vector:
         """The buffers of x_0, shape (B,)."""
 
-    def roster(self) -> Roster: ...
+    def roster(self) -> Roster:
+        """Create the roster, which decides who participates in each round."""
 
     def hooks(
         self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
@@ -115,7 +119,8 @@ class _Recorded(NamedTuple):
 class Session:
     """Runs the rounds of a job in sequence, starting from a snapshot if one is given.
 
-    Raises ConfigError if the snapshot does not fit the job, or a hook cannot work with it.
+    Raises:
+        ConfigError: The snapshot does not fit the job, or a hook cannot work with it.
     """
 
     def __init__(self, job: Job, snapshot: Snapshot | None = None) -> None:
@@ -123,11 +128,12 @@ class Session:
         self._job = job
         self.method = job.method
         self.roster = job.roster()
+
         if snapshot is None:
             model = job.initial_model()
             self.totals = Totals(self.method.device_count)
-            sent = self.method.downlink.start(model, {})
-            self.state = ServerState(0, model, sent=sent, buffers=job.initial_buffers())
+            sent = self.method.downlink.start(model, saved={})
+            self.state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
             self.hooks = job.hooks(self.roster, self.state, {})
             self.replace_job(job)
         else:
@@ -139,21 +145,25 @@ class Session:
             self.hooks = job.hooks(self.roster, self.state, saved)
             self._initial: Metrics = snapshot.summary["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
+
         self.is_resumable = True  # false once the model has diverged
-        # After the last round in the totals, and after the last round that has a record.
-        self._recorded = self._latest = self._capture(self.state)
+        # An evaluation may delay the addition of a record to the totals, so these two can differ.
+        self._latest = self._capture(self.state)  # after the last round that has a record
+        self._recorded = self._latest  # after the last round in the totals
         self._evaluated: ServerState | None = None  # the model whose metrics are pending
         # The plan from which the next broadcast may be a delta.
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
-        self.plans: Mapping[int, RoundPlan] = {}  # those that busy devices were sent, by round
+        self.plans: Mapping[int, RoundPlan] = {}  # the plans that busy devices were sent, by round
 
     @property
     def rounds(self) -> int:
         """T, plus any rounds that hooks have added."""
-        return max([self._job.rounds, *(hook.rounds for hook in self.hooks)])
+        hook_rounds = [hook.rounds for hook in self.hooks]
+        return max([self._job.rounds, *hook_rounds])
 
     @property
     def is_over(self) -> bool:
+        """True if the run has failed, has stopped early, or has closed all its rounds."""
         return self.failure is not None or self.state.round >= self.rounds or self._stops_early
 
     @property
@@ -172,28 +182,40 @@ class Session:
 
     def replace_job(self, job: Job) -> None:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
-        self._job, self._initial = job, job.evaluate(self.state.model, buffers=self.state.buffers)
+        self._initial = job.evaluate(self.state.model, buffers=self.state.buffers)
+        self._job = job
         self._selection = Selection(job.evaluation).after_server(self.state, self._initial)
-        self._recorded = self._latest = self._capture(self.state)
+        self._latest = self._capture(self.state)
+        self._recorded = self._latest
 
     def open_round(self, connected: _Ids | None = None) -> OpenRound:
         """Plan the next round, drawing its participants from the connected devices."""
         cohort = self.roster.open(self.state.round, connected, self.state.cache)
-        cohort.plans, max_staleness = self.plans, self.roster.devices.max_staleness
-        plan = plan_round(self.method, self.state, cohort.participants, max_staleness)
+        cohort.plans = self.plans
+        plan = plan_round(
+            self.method,
+            self.state,
+            participants=cohort.participants,
+            max_staleness=self.roster.devices.max_staleness,
+        )
         for hook in self.hooks:
             plan = hook.opened(plan, self.state, cohort)
+
         broadcast = Broadcast(plan, self.method.downlink.settings, self.delta_base)
         self.delta_base = broadcast.as_base
         is_measured = self._job.evaluation.measures_replies(plan.round + 1, self._job.rounds)
-        replies = Replies(self.method, plan, cohort, self.hooks)
-        return OpenRound(replies, broadcast, self.state, is_measured)
+        replies = Replies(self.method, plan, cohort, hooks=self.hooks)
+        return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
-        measure = any([opened.is_measured, *(hook.closing() for hook in self.hooks)])
+        """Aggregate the round's replies, update the model, and let the hooks revise it."""
+        # Every hook must be called, so this is a list rather than a short-circuiting generator.
+        needs_distances = [hook.closing() for hook in self.hooks]
+        measure = opened.is_measured or any(needs_distances)
         before = self.state
         tally = self.roster.close(opened.cohort)
         stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
+
         self.state = stepped
         for hook in self.hooks:
             self.state = hook.revised(self.state, self._job.initial_model)
@@ -202,46 +224,68 @@ class Session:
             outcome = replace(outcome, update_norm=norm)
         for hook in self.hooks:
             hook.closed(stepped, outcome.distances)
+
         self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
         sites = None
-        plan = opened.plan
-        cohort = opened.cohort
         if opened.reports:
-            asked = {*(plan.participants or cohort.devices)}.difference(cohort.earlier_rounds)
-            f = self.roster.devices.tolerated_per_round
-            sites = self._sites(plan.round, opened.reports, asked, cohort.missing, f)
-            self._selection = self._selection.after_sites(plan, sites)
-        return ClosedRound(opened, self.state, outcome, frozenset(self.roster.busy), sites)
+            sites = self._round_evaluation(opened)
+            self._selection = self._selection.after_sites(opened.plan, sites)
+        return ClosedRound(
+            opened, self.state, outcome, pending=frozenset(self.roster.busy), sites=sites
+        )
 
     def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
-        """Add the reports on the final model to the summary; those of `missing` may be late."""
+        """Add the reports on the final model to the summary.
+
+        `missing` are the devices whose reports may be absent because they are late.
+        """
         devices = self.roster.devices
         state = self.recorded_state
-        sites = self._sites(state.round, reports, range(devices.count), missing, devices.tolerated)
+        sites = self._site_evaluation(
+            state.round, reports, asked=range(devices.count), missing=missing, f=devices.tolerated
+        )
         self.totals.add_reports(state.round, reports, sites.combined())
         selection = self._selection.after_sites(state, sites)
         self._recorded = self._recorded._replace(selection=selection)
 
-    def _sites(
-        self, round: int, reports: Mapping[int, SiteReport], asked: _Ids, missing: _Ids, f: int
+    def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
+        """The devices' evaluation of the model that a round started from."""
+        cohort = opened.cohort
+        participants = set(opened.plan.participants or cohort.devices)
+        return self._site_evaluation(
+            opened.plan.round,
+            opened.reports,
+            asked=participants.difference(cohort.earlier_rounds),
+            missing=cohort.missing,
+            f=self.roster.devices.tolerated_per_round,
+        )
+
+    def _site_evaluation(
+        self, round: int, reports: Mapping[int, SiteReport], *, asked: _Ids, missing: _Ids, f: int
     ) -> SiteEvaluation:
         """Select the reports on x_t of the devices that were asked and are not excluded."""
-        valid = {*asked}.difference(self.roster.last_excluded)
-        own = {i: each.metrics for i, each in reports.items() if each.round == round and i in valid}
-        late = missing if self.roster.devices.missing == "slow" else ()
-        return SiteEvaluation(own, frozenset(asked).difference(late), f)
+        eligible = set(asked).difference(self.roster.last_excluded)
+        metrics = {
+            device: report.metrics
+            for device, report in reports.items()
+            if report.round == round and device in eligible
+        }
+        stragglers = missing if self.roster.devices.missing == "slow" else ()
+        expected = frozenset(asked).difference(stragglers)
+        return SiteEvaluation(metrics, expected, f)
 
     def record(
         self, closed: ClosedRound, seconds: float = 0.0, simulated_seconds: float | None = None
     ) -> RoundRecord:
         """Create a round's record, evaluate the model if that is due, and update the totals.
 
-        Call this once for each round, in order. A server makes the three calls separately, so that
-        further rounds can close during an evaluation.
+        Call this once for each round, in order. A server calls `new_record`, `evaluation` and `add`
+        separately instead, so that further rounds can close during an evaluation.
         """
         record = self.new_record(closed, seconds, simulated_seconds)
         if self.is_evaluated(closed):
-            record = replace(record, metrics=self.evaluation(closed)())
+            evaluate = self.evaluation(closed)
+            record = replace(record, metrics=evaluate())
         return self.add(record)
 
     def is_evaluated(self, closed: ClosedRound) -> bool:
@@ -261,26 +305,37 @@ class Session:
         self, closed: ClosedRound, seconds: float, now: float | None = None
     ) -> RoundRecord:
         """Create a round's record without metrics or models; `now` is the simulated time."""
-        opened, state, outcome, *_ = closed
+        opened = closed.opened
+        state = closed.state
+        outcome = closed.outcome
         cohort = opened.cohort
-        sent = opened.byte_count.totals()
+        byte_totals = opened.byte_count.totals()
+
         participation = closed.participation()
         for hook in self.hooks:
             participation = replace(participation, **hook.record())
-        # For the sites' choice; `add` repeats this for evaluations that are still pending.
+        # This covers a model that the devices' reports selected. `add` repeats it for the server's
+        # evaluations that are still pending.
         self._selection = self._selection.after_rollback(participation.rollback)
-        aggregated = {} if outcome.skipped else state.cache.updates
         self._latest = self._capture(state)
-        measured = self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds
+
+        aggregated = {} if outcome.skipped else state.cache.updates
+        staleness = {device: cohort.round - update.round for device, update in aggregated.items()}
+        measurements: Mapping[str, list[float | None]] = {}
+        if opened.is_measured:
+            measurements = measure_replies(
+                self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds
+            )
+
         return RoundRecord(
             round=state.round - 1,
             update_norm=finite(outcome.update_norm),
             participation=participation,
-            bytes=sent,
+            bytes=byte_totals,
             device_bytes=opened.byte_count.by_device(),
             stream_bytes=opened.byte_count.by_stream(),
-            framing=opened.byte_count.framing() if "tcp" in sent["up"] else {},
-            replies=measure_replies(*measured) if opened.is_measured else {},
+            framing=opened.byte_count.framing() if "tcp" in byte_totals["up"] else {},
+            replies=measurements,
             skipped=outcome.skipped,
             decode_failed=outcome.decode_failed,
             suspects=outcome.suspects,
@@ -288,7 +343,7 @@ class Session:
             seconds=seconds,
             simulated_seconds=now,
             sites=closed.sites.combined() if closed.sites else {},
-            staleness={i: cohort.round - update.round for i, update in aggregated.items()},
+            staleness=staleness,
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
@@ -309,13 +364,16 @@ class Session:
         self.totals.add(record)
         evaluated = self._evaluated
         self._evaluated = None
+
         if evaluated is not None and self._job.evaluation.monitored in record.metrics:
-            kept = self._selection.after_rollback(record.participation.rollback)
-            selection = kept.after_server(evaluated, record.metrics)
-            self._selection, self._latest = selection, self._latest._replace(selection=selection)
+            selection = self._selection.after_rollback(record.participation.rollback)
+            self._selection = selection.after_server(evaluated, record.metrics)
+            self._latest = self._latest._replace(selection=self._selection)
         if self._latest.state.round == record.round + 1:
             self._recorded = self._latest
-        if record.metrics.get("loss", 0.0) is None:
+
+        has_diverged = "loss" in record.metrics and record.metrics["loss"] is None  # not finite
+        if has_diverged:
             assert evaluated is not None
             self.state = evaluated
             self.is_resumable = False
@@ -329,10 +387,17 @@ class Session:
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
         summary = {"initial": self._initial, "totals": self.totals.to_json()}
-        state, samples, hooks, selection = self._recorded
-        if selection.best is not None:
-            hooks = {**hooks, "selection": selection.state()}
-        return Snapshot.of(state, samples, hooks, summary, device_states or {})
+        recorded = self._recorded
+        hooks = dict(recorded.hooks)
+        if recorded.selection.best is not None:
+            hooks["selection"] = recorded.selection.state()
+        return Snapshot.of(
+            state=recorded.state,
+            samples=recorded.samples,
+            hooks=hooks,
+            summary=summary,
+            device_states=device_states or {},
+        )
 
     def summary(
         self,
@@ -347,26 +412,39 @@ class Session:
         `strangers` counts the connections that were rejected before a device joined. `unfinished`
         has the bytes of rounds without a record, from `Totals.bytes_to_json`.
         """
-        (state, samples, _, selection), totals = self._recorded, self.totals
+        recorded = self._recorded
+        totals = self.totals
         if unfinished:
-            (totals := deepcopy(totals)).add_bytes(unfinished)
-        summary = self._job.summarize(state, samples, self._initial, totals)
+            totals = deepcopy(totals)
+            totals.add_bytes(unfinished)
+
+        summary = self._job.summarize(recorded.state, recorded.samples, self._initial, totals)
         summary["faults"]["strangers"] = strangers
-        summary |= {"engine": engine, "wall_seconds": wall_seconds}
+        summary["engine"] = engine
+        summary["wall_seconds"] = wall_seconds
         summary["versions"] = {**versions, "numpy": np.__version__}
-        summary |= selection.summary()
+        summary.update(recorded.selection.summary())
+
+        monitored = self._job.evaluation.monitored
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
         elif self._stops_early:
             summary["stopped_early"] = True
-        elif (name := self._job.evaluation.monitored) and selection.best is None:
-            warning = f"there is no best model, because too few devices reported {name}"
-            fix = "use --report, or round.report() in a script"
-            if reported := totals.sites.get("metrics"):
-                fix = f"they reported {', '.join(site_metrics(reported))}"
-            summary["warnings"] = [*summary.get("warnings", ()), f"{warning}; {fix}"]
+        elif monitored and recorded.selection.best is None:
+            warning = _no_best_model_warning(monitored, totals)
+            summary["warnings"] = [*summary.get("warnings", ()), warning]
         return summary
 
     def _capture(self, state: ServerState) -> _Recorded:
         hooks = {hook.name: hook.state() for hook in self.hooks}
-        return _Recorded(state, self.roster.samples, hooks, self._selection)
+        return _Recorded(
+            state=state, samples=self.roster.samples, hooks=hooks, selection=self._selection
+        )
+
+
+def _no_best_model_warning(monitored: str, totals: Totals) -> str:
+    problem = f"there is no best model, because too few devices reported {monitored}"
+    reported = totals.sites.get("metrics")
+    if reported:
+        return f"{problem}; they reported {', '.join(site_metrics(reported))}"
+    return f"{problem}; use --report, or round.report() in a script"

@@ -43,9 +43,13 @@ class SimulatedDevices:
     local_steps: Callable[[int], Mapping[int, int]]
 
     def __post_init__(self) -> None:
-        self.omniscient = self.attackers if is_omniscient(self.group) else frozenset[int]()
-        self.deferred = frozenset[int]()  # attackers that wait for the round's honest replies
-        self.remote = frozenset[int]()  # attackers that were separate processes in a replayed run
+        self.omniscient: frozenset[int] = frozenset()
+        if is_omniscient(self.group):
+            self.omniscient = self.attackers
+        # The attackers that wait for the round's honest replies.
+        self.deferred: frozenset[int] = frozenset()
+        # The attackers that were separate processes in a replayed run.
+        self.remote: frozenset[int] = frozenset()
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.metrics: dict[int, Mapping[str, float]] = {}  # to report with these replies
         self._after: dict[int, DeviceState] = {}  # the states if these replies are accepted
@@ -60,8 +64,9 @@ class SimulatedDevices:
         if opened.plan.last_accepted is not None:
             self._recover(recorded.recovered)
         if self.payloads:
-            self._remember(cohort.earlier_rounds)
-            self._keep(cohort.earlier_rounds.keys() - cohort.recovered)
+            self._advance_remote_attacks(busy=cohort.earlier_rounds)
+            self._keep_replies(cohort.earlier_rounds.keys() - cohort.recovered)
+
         if opened.plan.max_staleness:
             self.compute(cohort.earlier_rounds.keys() - self.payloads.keys())
         else:  # omniscient attackers need even the devices whose replies will be missing
@@ -70,17 +75,27 @@ class SimulatedDevices:
     def compute(self, devices: set[int]) -> None:
         """Compute the replies of devices that have been sent an asynchronous round."""
         for plan in self._plans(devices - self.omniscient):
-            self._compute(overheard(self.group) if self.deferred else self.group, plan, self.states)
-        for plan in self._plans((devices & self.omniscient) - self.deferred):
+            group = overheard(self.group) if self.deferred else self.group
+            self._compute(group, plan, self.states)
+
+        remote_attackers = (devices & self.omniscient) - self.deferred
+        for plan in self._plans(remote_attackers):
             self._compute_remote(plan)
 
     def compute_deferred(self, devices: Iterable[int]) -> None:
         """Compute attacks on the honest updates that the aggregator is about to receive."""
         cohort = self._opened.cohort
         honest = sorted(cohort.counted - self.omniscient)
-        states = {**self.states, **{i: self._after[i] for i in honest if i in cohort.accepted}}
-        rounds = {**cohort.cached, **{i: cohort.round_of(i) for i in cohort.accepted}}
-        staleness = {i: cohort.round - rounds[i] for i in honest}
+        states = dict(self.states)
+        staleness = {}
+        for device in honest:
+            if device in cohort.accepted:
+                states[device] = self._after[device]
+                update_round = cohort.round_of(device)
+            else:
+                update_round = cohort.cached[device]
+            staleness[device] = cohort.round - update_round
+
         group = with_cache_view(self.group, states, staleness)
         for plan in self._plans(devices):
             self._compute(group, plan, self.states)
@@ -92,11 +107,18 @@ class SimulatedDevices:
             after.pop(device, None)
         if after:
             missing = set(cohort.devices).difference(cohort.arrived, cohort.rejected)
-            new = states_after_round(self.states, after, state, missing, cohort.earlier_rounds)
-            self.states = {**self.states, **new} if pending else new
+            new_states = states_after_round(
+                before=self.states,
+                after=after,
+                server_state=state,
+                missing=missing,
+                earlier_rounds=cohort.earlier_rounds,
+            )
+            self.states = {**self.states, **new_states} if pending else new_states
+
         if self._opened.plan.max_staleness:
-            self._remember(pending)
-        self._keep(pending)
+            self._advance_remote_attacks(busy=pending)
+        self._keep_replies(pending)
         del self._opened  # it holds the round's model
 
     def _recover(self, lost: Collection[int]) -> None:
@@ -111,49 +133,65 @@ class SimulatedDevices:
         for device in opened.cohort.devices:
             plan = opened.replies.plan_of(device)
             state = states.get(device, NO_STATE)
-            has_replied = plan.last_accepted and plan.last_accepted[device].next_round
+            if not plan.last_accepted:
+                continue
+            has_replied = plan.last_accepted[device].next_round > 0
             if has_replied and (device in lost or not state.estimator):
-                copy = estimator.recover(opened.estimator_states.get(device, {}), plan.model)
-                states[device] = state._replace(estimator=copy)
+                server_copy = opened.estimator_states.get(device, {})
+                recovered = estimator.recover(server_copy, plan.model)
+                states[device] = state._replace(estimator=recovered)
                 opened.cohort.recovered.add(device)
         self.states = states
 
-    def _remember(self, busy: Collection[int]) -> None:
-        """Advance the attack state of free attacker processes, even if their replies expired."""
+    def _advance_remote_attacks(self, busy: Collection[int]) -> None:
+        """Advance the attack state of idle attacker processes, even if their replies expired."""
         for device in self.remote.intersection(self._after).difference(busy):
             state = self.states.get(device, NO_STATE)._replace(attack=self._after[device].attack)
             self.states = {**self.states, device: state}
 
-    def _keep(self, devices: Collection[int]) -> None:
-        self.payloads = {i: self.payloads[i] for i in devices if i in self.payloads}
-        self._after = {i: self._after[i] for i in devices if i in self._after}
+    def _keep_replies(self, devices: Collection[int]) -> None:
+        """Drop the computed replies of all other devices."""
+        self.payloads = {
+            device: self.payloads[device] for device in devices if device in self.payloads
+        }
+        self._after = {device: self._after[device] for device in devices if device in self._after}
 
     def _plans(self, devices: Iterable[int]) -> list[RoundPlan]:
         """The plans that these devices were sent, each restricted to its devices."""
-        by_plan = defaultdict[RoundPlan, list[int]](list)
+        by_plan: dict[RoundPlan, list[int]] = defaultdict(list)
         for device in sorted(devices):
             by_plan[self._opened.replies.plan_of(device)].append(device)
         return [replace(plan, participants=tuple(ids)) for plan, ids in by_plan.items()]
 
     def _compute(self, group: DeviceGroup, plan: RoundPlan, before: DeviceStates) -> DeviceStates:
+        """Compute and store the replies of a plan's participants; return the resulting states."""
         assignment = plan.assignment_for(group.devices)
         group = group.of_slots(assignment.slots)
         if not group.devices:
             return before
-        if steps := self.local_steps(plan.round):
+        local = group.method.local
+        steps = self.local_steps(plan.round)
+        if steps:
             counts = [steps.get(device, 0) for device in group.devices]
-            assignment = assignment.with_steps(counts, group.method.local.settings.steps)
+            assignment = assignment.with_steps(counts, most=local.settings.steps)
+
         payloads, after = device_messages(group, assignment, before)
         self.observe(assignment, payloads)
-        if (evaluator := group.method.local.evaluator) is not None:
-            received = plan.round, plan.model, plan.buffers
-            self.metrics |= {i: evaluator.round_metrics(i, *received) for i in group.devices}
-        self._opened.cohort.declined |= group.method.local.declined(group.devices)
+        if local.evaluator is not None:
+            for device in group.devices:
+                self.metrics[device] = local.evaluator.round_metrics(
+                    device, plan.round, plan.model, plan.buffers
+                )
+        self._opened.cohort.declined |= local.declined(group.devices)
+
         if self.committed is not None:
             payloads = self.committed(group.devices, payloads, before, after)
         self.payloads.update(zip(group.devices, payloads, strict=True))
-        own = {i: after[i] for i in group.devices if i in after} if plan.max_staleness else after
-        self._after.update(own)
+
+        if plan.max_staleness:  # the entries of other devices belong to their own plans
+            self._after.update(_states_of(group.devices, after))
+        else:
+            self._after.update(after)
         return after
 
     def _compute_remote(self, plan: RoundPlan) -> None:
@@ -162,11 +200,17 @@ class SimulatedDevices:
         Each simulates the honest devices in the rounds that it receives, so attackers share these
         states only while they have received the same rounds.
         """
-        alike = defaultdict[int, list[int]](list)
+        by_simulation: dict[int, list[int]] = defaultdict(list)
         for device in plan.participants or ():
-            alike[id(self._simulated.get(device))].append(device)
-        for devices in alike.values():
-            own = {i: self.states[i] for i in devices if i in self.states}
-            before = {**self._simulated.get(devices[0], {}), **own}
+            simulated = self._simulated.get(device)
+            by_simulation[id(simulated)].append(device)
+
+        for devices in by_simulation.values():
+            simulated = self._simulated.get(devices[0], {})
+            before = {**simulated, **_states_of(devices, self.states)}
             after = self._compute(self.group, replace(plan, participants=tuple(devices)), before)
-            self._simulated |= dict.fromkeys(devices, after)
+            self._simulated.update(dict.fromkeys(devices, after))
+
+
+def _states_of(devices: Iterable[int], states: DeviceStates) -> DeviceStates:
+    return {device: states[device] for device in devices if device in states}

@@ -29,7 +29,9 @@ _Arrays = Mapping[str, NDArray[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state of a run between two rounds. Random draws need none: they depend on the seed and t.
+    """The state of a run between two rounds.
+
+    Random generators are not saved, because their draws depend only on the seed and the round.
 
     Args:
         arrays: Arrays by path: "model", "buffers", "aggregate", "last_accepted" (rows of device id,
@@ -56,14 +58,18 @@ class Snapshot:
         summary: Mapping[str, Any],
         device_states: DeviceStates,
     ) -> "Snapshot":
-        accepted = [(device, *reply) for device, reply in state.last_accepted.items()]
+        """Flatten the states of the server, the hooks and the in-process devices into arrays."""
+        accepted = [
+            (device, reply.next_round, reply.checksum)
+            for device, reply in state.last_accepted.items()
+        ]
         tree = {
             "model": state.model,
             "buffers": state.buffers if len(state.buffers) else None,
             "aggregate": state.aggregate,
             "aggregator": state.aggregator_state,
             "step": state.step_state,
-            "downlink": state.sent and state.sent.to_arrays(),
+            "downlink": None if state.sent is None else state.sent.to_arrays(),
             "samples": np.array(sorted(samples.items()), np.int64).reshape(-1, 2),
             "last_accepted": np.array(accepted, np.int64).reshape(-1, 3),
             "estimators": state.estimator_states,
@@ -74,46 +80,60 @@ class Snapshot:
             "rejected": np.array(sorted(state.cache.rejected)) if state.cache.rejected else None,
             "discarded": np.array([state.discarded]) if state.discarded else None,
             "hooks": {name: hook.arrays for name, hook in hooks.items()},
-            "devices": {device: each._asdict() for device, each in device_states.items()},
+            "devices": {
+                device: device_state._asdict() for device, device_state in device_states.items()
+            },
         }
-        values = {name: hook.values for name, hook in hooks.items()}
-        return cls(state.round, _flatten(tree), {**summary, "hooks": values})
+        hook_values = {name: hook.values for name, hook in hooks.items()}
+        return cls(state.round, _flatten(tree), {**summary, "hooks": hook_values})
 
     def server_state(self, method: Method) -> ServerState:
         """The server's state; raises ConfigError if it does not fit the method."""
         model = self.arrays.get("model")
         objective = method.local.objective
         expected = f"{np.dtype(objective.dtype)} {(objective.dimension,)}"
-        found = "missing" if model is None else f"{model.dtype} {model.shape}"
-        if model is None or found != expected:
-            message = f"the saved model is {found}, but the experiment's model is {expected}"
+        actual = "missing" if model is None else f"{model.dtype} {model.shape}"
+        if model is None or actual != expected:
+            message = f"the saved model is {actual}, but the experiment's model is {expected}"
             raise ConfigError(message, code="mismatch")
+
         buffers = self.arrays.get("buffers", NO_BUFFERS)
         count = len(method.initial_buffers)
         if len(buffers) != count:
             message = f"the saved model has {len(buffers)} buffer values instead of {count}"
             raise ConfigError(message, code="mismatch")
-        rows = self.arrays["last_accepted"].tolist()
+
         estimators = _group(self._under("estimators"))
-        updates = {
-            int(device): CachedUpdate(
-                int(each["round"][0]), each["values"], each.get("indices"), each.get("buffers")
-            )
-            for device, each in _group(self._under("cache")).items()
+        last_accepted = {
+            device: LastAccepted(next_round, checksum)
+            for device, next_round, checksum in self.arrays["last_accepted"].tolist()
         }
+        discarded = int(self.arrays["discarded"][0]) if "discarded" in self.arrays else 0
         return ServerState(
             round=self.round,
             model=model,
             estimator_states={int(device): state for device, state in estimators.items()},
-            last_accepted={device: LastAccepted(*reply) for device, *reply in rows},
+            last_accepted=last_accepted,
             aggregate=self.arrays.get("aggregate"),
             aggregator_state=self._under("aggregator"),
             step_state=self._under("step"),
             sent=method.downlink.start(model, self._under("downlink")),
-            cache=UpdateCache(updates, frozenset(map(int, self.arrays.get("rejected", ())))),
+            cache=self._cache(),
             buffers=buffers,
-            discarded=int(self.arrays.get("discarded", [0])[0]),
+            discarded=discarded,
         )
+
+    def _cache(self) -> UpdateCache:
+        updates = {}
+        for device, saved in _group(self._under("cache")).items():
+            updates[int(device)] = CachedUpdate(
+                round=int(saved["round"][0]),
+                values=saved["values"],
+                indices=saved.get("indices"),
+                buffers=saved.get("buffers"),
+            )
+        rejected = frozenset(int(device) for device in self.arrays.get("rejected", ()))
+        return UpdateCache(updates, rejected)
 
     def with_transit(
         self,
@@ -122,8 +142,16 @@ class Snapshot:
         clock: Mapping[str, Any],
         bases: tuple[SentModel | None, RoundPlan | None],
     ) -> "Snapshot":
-        """Add each busy device's round, a simulated clock, and the bases of the next downloads."""
-        sent, base = bases
+        """Add the state of a simulation whose messages may still be in transit.
+
+        Args:
+            busy: The round on which each busy device works, by device id.
+            plans: The plans of these rounds.
+            clock: The state of the simulated clock; empty if there is none.
+            bases: The models to which the next downloads may be relative: the state of a
+                compressed downlink, and the plan for a lossless delta.
+        """
+        sent, delta_base = bases
         in_transit = {
             round: {
                 "devices": np.array([device for device in busy if busy[device] == round]),
@@ -134,16 +162,21 @@ class Snapshot:
             }
             for round, plan in plans.items()
         }
-        downlink = sent and sent.to_arrays(len(sent.updates))
-        tree = {"busy": in_transit, "downlink": downlink, "delta_base": base and base.model}
+        tree = {
+            "busy": in_transit,
+            "downlink": None if sent is None else sent.to_arrays(updates=len(sent.updates)),
+            "delta_base": None if delta_base is None else delta_base.model,
+        }
         summary = {**self.summary, "clock": clock} if clock else self.summary
         return Snapshot(self.round, {**self.arrays, **_flatten(tree)}, summary)
 
     def delta_base(self, method: Method, state: ServerState) -> RoundPlan | None:
         """The plan from which the next broadcast may be a delta, if it was saved."""
-        if (model := self.arrays.get("delta_base")) is None:
+        model = self.arrays.get("delta_base")
+        if model is None:
             return None
-        return replace(plan_round(method, replace(state, round=self.round - 1)), model=model)
+        previous_plan = plan_round(method, replace(state, round=self.round - 1))
+        return replace(previous_plan, model=model)
 
     def busy_plans(self, method: Method, state: ServerState) -> dict[int, RoundPlan]:
         """The plans by round, with the busy devices as participants; `state` is the server's."""
@@ -162,6 +195,7 @@ class Snapshot:
         return plans
 
     def samples(self) -> dict[int, int]:
+        """The sample count of each device by id; empty if replies are not weighted."""
         return dict(self.arrays["samples"].tolist())
 
     def totals(self) -> Totals:
@@ -169,21 +203,32 @@ class Snapshot:
         return Totals.from_json(self.summary["totals"])
 
     def hook_states(self) -> dict[str, HookState]:
-        saved = self.summary["hooks"].items()
-        return {name: HookState(values, self._under(f"hooks/{name}")) for name, values in saved}
+        """The saved state of each hook, by name."""
+        return {
+            name: HookState(values, self._under(f"hooks/{name}"))
+            for name, values in self.summary["hooks"].items()
+        }
 
     def device_states(self) -> DeviceStates:
         """The devices' states; empty if the devices ran in different processes."""
-        empty: dict[str, Any] = {"estimator": {}, "attack": {}}
-        return {
-            int(device): DeviceState(**empty | _group(arrays))
-            for device, arrays in _group(self._under("devices")).items()
-        }
+        states = {}
+        for device, arrays in _group(self._under("devices")).items():
+            fields = _group(arrays)
+            states[int(device)] = DeviceState(
+                estimator=fields.get("estimator", {}),
+                attack=fields.get("attack", {}),
+                simulated=fields.get("simulated"),
+            )
+        return states
 
     def _under(self, folder: str) -> _Arrays:
+        """The arrays in a folder, by their path relative to it."""
         prefix = f"{folder}/"
-        arrays = self.arrays.items()
-        return {path.removeprefix(prefix): each for path, each in arrays if path.startswith(prefix)}
+        return {
+            path.removeprefix(prefix): array
+            for path, array in self.arrays.items()
+            if path.startswith(prefix)
+        }
 
 
 def _flatten(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, NDArray[Any]]:
@@ -199,7 +244,7 @@ def _flatten(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, NDArray[Any
 
 def _group(arrays: _Arrays) -> dict[str, _Arrays]:
     """Group arrays by the first component of their path."""
-    groups = defaultdict[str, dict[str, NDArray[Any]]](dict)
+    groups: dict[str, dict[str, NDArray[Any]]] = defaultdict(dict)
     for path, array in arrays.items():
         first, _, rest = path.partition("/")
         groups[first][rest] = array
