@@ -1,4 +1,9 @@
-"""Robust aggregators, and the pre-aggregators that transform the vectors before them."""
+"""Robust aggregators, and the pre-aggregators that transform the vectors before them.
+
+An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one. Read
+`_protocol.py` first for the interfaces, then `_aggregation.py`, which chains pre-aggregators and an
+aggregator. `aggregate` is the entry point for a custom training loop.
+"""
 
 from comlad.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages
 from comlad.aggregation._aggregation import Aggregation
@@ -43,36 +48,20 @@ from comlad.config import Registry
 
 __all__ = [
     "AGGREGATORS",
-    "CAF",
-    "FABA",
-    "MDA",
     "PREAGGREGATORS",
     "SAMPLE_COUNT",
-    "SMEA",
     "AdaptiveRobustClipping",
     "Aggregation",
     "Aggregator",
-    "Bucketing",
-    "Bulyan",
-    "CenteredClipping",
     "CertifiedAggregator",
     "Clipping",
     "ColumnReducer",
     "Context",
-    "FLTrust",
-    "GeometricMedian",
-    "Krum",
-    "MaximumCorrentropy",
     "Mean",
-    "MeanAroundMedian",
     "MeanOfSenders",
-    "Median",
-    "MoNNA",
-    "MultiKrum",
     "NearestNeighborMixing",
     "NormOverflowError",
     "NormThresholding",
-    "Phocas",
     "PreAggregator",
     "Rows",
     "SparseAggregator",

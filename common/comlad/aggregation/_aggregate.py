@@ -63,36 +63,52 @@ def aggregate(
         previous = to_array("previous", previous).astype(np.float64, copy=False)
         shape = matrix.shape[1:]
         require(previous.shape == shape, "previous.shape", previous.shape, f"must be {shape}")
+
     aggregation = Aggregation.of(aggregator)
     n = len(matrix)
-    context = Context(tolerated_count(f, n), np.random.default_rng(rng), tuple(range(n)), previous)
-    unit = "vectors" if weights is None else "samples"
+    context = Context(
+        f=tolerated_count(f, n),
+        generator=np.random.default_rng(rng),
+        devices=tuple(range(n)),
+        previous=previous,
+    )
     if weights is not None:
         weighting = Weighting.of(_sample_counts(weights, n), f, noun="vector", are_measured=True)
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
         context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
-    total = total_weight(context.weights, n)
+
+    unit = "vectors" if weights is None else "samples"
+    total = context.count(matrix)
     require(context.f > 0 or f == 0, "f", f, f"must be 0 or at least 1/{total} with {total} {unit}")
-    not_finite = non_finite_rows(matrix)
-    count = len(not_finite) if context.weights is None else int(context.weights[not_finite].sum())
-    if count > context.f:
-        message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
-        raise ConfigError(message, key="vectors", code="not-finite")
-    if warning := aggregation.warning(context.count(matrix), context.f, unit):
+    _check_non_finite(matrix, context, unit)
+    if warning := aggregation.warning(total, context.f, unit):
         warnings.warn(warning, stacklevel=2)
+
     return to_type_of(vectors, aggregation(matrix, context))
 
 
+def _check_non_finite(matrix: NDArray[Any], context: Context, unit: str) -> None:
+    """Raise ConfigError if more than f vectors, or samples, have NaN or infinity."""
+    rows = non_finite_rows(matrix)
+    count = len(rows) if context.weights is None else int(context.weights[rows].sum())
+    if count > context.f:
+        message = f"{count} of the {unit} have NaN or infinity, but f allows only {context.f}"
+        raise ConfigError(message, key="vectors", code="not-finite")
+
+
 def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
+    """Validate the argument `weights`, and return the sample count of each row."""
     shape = to_array("weights", weights).shape
     require(shape == (n,), "weights.shape", shape, f"must be ({n},)", "give one weight per vector")
-    counts = np.asarray(weights).tolist()
-    for row, count in enumerate(counts):
+
+    counts = {}
+    for row, count in enumerate(np.asarray(weights).tolist()):
         if not is_sample_count(count):
             message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
             raise ConfigError(message, key="weights")
-    return dict(enumerate(map(int, counts)))
+        counts[row] = int(count)
+    return counts
 
 
 def aggregate_buffers(
@@ -110,22 +126,32 @@ def aggregate_buffers(
         robust: If false, floats get the weighted mean instead, as in FedAvg.
     """
     if buffers.dtype.kind == "f" and buffers.size:
-        return np.asarray(aggregate(buffers, "median" if robust else "mean", 0, weights=weights))
-    return order_statistic(buffers.T, weights, (total_weight(weights, len(buffers)) - 1) // 2)
+        kind = "median" if robust else "mean"
+        return np.asarray(aggregate(buffers, kind, f=0, weights=weights))
+
+    lower_median_rank = (total_weight(weights, len(buffers)) - 1) // 2
+    return order_statistic(buffers.T, weights, lower_median_rank)
 
 
 def trimmed_averages(
     reports: Sequence[Mapping[str, ArrayLike]], weights: NDArray[np.int64], f: int
 ) -> dict[str, float | list[float]]:
-    """Average each metric without the weight f at each end; a large f gives the median.
+    """The weighted trimmed mean of each metric over the reports.
 
-    There must be at least one report, and all reports must contain the same metrics.
+    Args:
+        reports: The metrics of n ≥ 1 devices. All reports must contain the same metrics, and a
+            metric that is a list is averaged element by element.
+        weights: The weight of each report, shape (n,).
+        f: The weight to drop at each end. Half of the total weight or more gives the median.
     """
     trim = min(f, (int(weights.sum()) - 1) // 2)
-    context = Context(trim, np.random.default_rng, weights=weights).without_equal_weights()
+    context = Context(f=trim, generator=np.random.default_rng, weights=weights)
+    context = context.without_equal_weights()
+
     averages: dict[str, float | list[float]] = {}
     for name in reports[0]:
         values = np.array([report[name] for report in reports], np.float64)
-        average = TrimmedMean()(values.reshape(len(values), values[0].size), context)
+        rows = values.reshape(len(values), values[0].size)
+        average = TrimmedMean()(rows, context)
         averages[name] = average.reshape(values.shape[1:]).tolist()
     return averages

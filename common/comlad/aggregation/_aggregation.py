@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from comlad.aggregation._blocks import Floats, Matrix, Rows, Vectors, by_columns
 from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
 from comlad.aggregation._coordinate_wise import Phocas, TrimmedMean
-from comlad.aggregation._copies import of_rows
+from comlad.aggregation._copies import of_rows, total_weight
 from comlad.aggregation._distances import is_tall
 from comlad.aggregation._krum import Bulyan, MultiKrum
 from comlad.aggregation._preaggregators import Bucketing, Mixing
@@ -20,6 +20,7 @@ from comlad.aggregation._protocol import (
     Aggregator,
     CertifiedAggregator,
     ColumnReducer,
+    ColumnTransform,
     Context,
     PreAggregator,
     UsesTrustedDevice,
@@ -33,13 +34,18 @@ from comlad.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Aggregation:
-    """An aggregator (`rule`) and the pre-aggregators that run `before` it, in order."""
+    """An aggregator (`rule`) and the pre-aggregators that run `before` it, in order.
+
+    Calling an aggregation drops non-finite vectors, checks that enough remain, and runs the chain.
+    Aggregators and pre-aggregators are together called components.
+    """
 
     rule: Aggregator
     before: tuple[PreAggregator, ...] = ()
 
     def __post_init__(self) -> None:
-        for cls in map(type, (*self.before, self.rule)):
+        for component in (*self.before, self.rule):
+            cls = type(component)
             # An inherited `shortfall` would silently take the place of the class's own `check`.
             if not hasattr(cls, "shortfall") or replaces_only(cls, "check", "shortfall"):
                 raise ConfigError(
@@ -56,35 +62,40 @@ class Aggregation:
         if isinstance(aggregator, Aggregation):
             return aggregator
         if isinstance(aggregator, str):
-            aggregator = {"kind": aggregator}
-        return cls.from_table(aggregator) if isinstance(aggregator, Mapping) else cls(aggregator)
+            return cls.from_table({"kind": aggregator})
+        if isinstance(aggregator, Mapping):
+            return cls.from_table(aggregator)
+        return cls(aggregator)
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Aggregation":
-        """Read the [aggregator] table of an experiment."""
+        """Read the [aggregator] table of an experiment; raises ConfigError if it is invalid."""
         # Imported here because the package, which holds the registries, imports this module.
         from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 
         settings = {"kind": "mean", **table}
         before = settings.pop("before", [])
-        if not (isinstance(before, list) and all(isinstance(each, Mapping) for each in before)):
+        if not (isinstance(before, list) and all(isinstance(entry, Mapping) for entry in before)):
             example = 'for example, before = [{ kind = "nnm" }]'
             raise invalid("before", before, "must be a list of tables", example, code="wrong-type")
+
         with error_context("before"):
-            preaggregators = tuple(PREAGGREGATORS.read(each) for each in before)
-        return cls(AGGREGATORS.read(settings, ["before"]), preaggregators)
+            preaggregators = tuple(PREAGGREGATORS.read(entry) for entry in before)
+        rule = AGGREGATORS.read(settings, ["before"])
+        return cls(rule, preaggregators)
 
     def to_table(self) -> dict[str, Any]:
         """The table that `from_table` reads, including default values."""
         from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 
-        before = [PREAGGREGATORS.write(each) for each in self.before]
+        before = [PREAGGREGATORS.write(component) for component in self.before]
         return {**AGGREGATORS.write(self.rule), "before": before}
 
     def shortfall(self, n: int, f: int) -> str | None:
         """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
         for component in self.before:
-            if (reason := component.shortfall(n, f)) is not None:
+            reason = component.shortfall(n, f)
+            if reason is not None:
                 return reason
             n, f = component.output_counts(n, f)
         return self.rule.shortfall(n, f)
@@ -110,7 +121,10 @@ class Aggregation:
 
     def largest_f(self, n: int, most: int, least: int) -> int:
         """The largest f in [least, most] that n vectors support; `least` if there is none."""
-        return next((f for f in range(most, least, -1) if self.shortfall(n, f) is None), least)
+        for f in range(most, least, -1):
+            if self.shortfall(n, f) is None:
+                return f
+        return least
 
     def check(self, n: int, f: int) -> None:
         """Raise ConfigError if there is a `shortfall`."""
@@ -122,19 +136,25 @@ class Aggregation:
         This includes the rounds in which the replies of Byzantine devices are rejected.
         """
         for rejected in range(f + 1):
-            if (reason := self.shortfall(devices - rejected, f - rejected)) is not None:
-                case = f"if {rejected} of the {devices} replies are rejected, " if rejected else ""
-                require_enough(f"{case}{reason}; add devices or lower devices.tolerate")
+            reason = self.shortfall(devices - rejected, f - rejected)
+            if reason is None:
+                continue
+            if rejected:
+                reason = f"if {rejected} of the {devices} replies are rejected, {reason}"
+            require_enough(f"{reason}; add devices or lower devices.tolerate")
+
         if isinstance(self.rule, UsesTrustedDevice):
             trusted = self.rule.trusted
             require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
-            if self._output_counts(devices, f)[0] != devices:
+            outputs, _ = self._output_counts(devices, f)
+            if outputs != devices:
                 raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
 
     def check_weighted(self) -> None:
         """Raise ConfigError unless every component supports weighted vectors."""
         for component in (*self.before, self.rule):
-            if (reason := _weights_objection(component)) is not None:
+            reason = _weights_objection(component)
+            if reason is not None:
                 message = f"{component!r} does not support sample weights: {reason}"
                 raise ConfigError(message, code="conflict")
 
@@ -147,7 +167,10 @@ class Aggregation:
         """A warning if the aggregator is configured to remove fewer than f outliers."""
         n, f = self._output_counts(n, f)
         removed_count = getattr(self.rule, "removed_count", None)
-        if removed_count is None or (removed := removed_count(n, f)) >= f:
+        if removed_count is None:
+            return None
+        removed = removed_count(n, f)
+        if removed >= f:
             return None
         return (
             f"{self.rule} withstands only {removed} of {n} {unit}, but f = {f} may be Byzantine, "
@@ -157,71 +180,95 @@ class Aggregation:
     @property
     def uses_previous(self) -> bool:
         """True if any component uses the previous aggregate."""
-        return any(getattr(each, "uses_previous", False) for each in (self.rule, *self.before))
+        components = (self.rule, *self.before)
+        return any(getattr(component, "uses_previous", False) for component in components)
 
     def kappa(self, n: int, f: int) -> float:
         """The robustness coefficient κ of the whole chain; infinite if none is proven."""
         if not self.before:
-            return self.rule.kappa(n, f) if isinstance(self.rule, CertifiedAggregator) else math.inf
+            if isinstance(self.rule, CertifiedAggregator):
+                return self.rule.kappa(n, f)
+            return math.inf
+
         first: Any = self.before[0]
-        kappa = replace(self, before=self.before[1:]).kappa(*first.output_counts(n, f))
-        return first.kappa_before(kappa, n, f) if hasattr(first, "kappa_before") else math.inf
+        rest = replace(self, before=self.before[1:])
+        rest_n, rest_f = first.output_counts(n, f)
+        rest_kappa = rest.kappa(rest_n, rest_f)
+        if hasattr(first, "kappa_before"):
+            return cast("float", first.kappa_before(rest_kappa, n, f))
+        return math.inf
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        """Aggregate the vectors. Each non-finite vector is dropped and lowers f.
+        """Aggregate vectors of shape (n, Q) into float64 of shape (Q,).
+
+        Each non-finite vector is dropped and lowers f.
 
         Raises:
             ConfigError: The remaining vectors are too few, or most of their norms overflow.
         """
         vectors, context = _drop_non_finite(vectors, context)
         context = self._checked(vectors, context)
-        reducer, rows = self._reducer(len(vectors), context)
-        transform = None
-        before = self.before
-        # For a tall matrix, the n×n transform of NNM would be larger than its result.
-        may_fuse = reducer and before and not is_tall(vectors)
-        if may_fuse and has_shortcut(before[-1].__class__, "__call__", "column_transform"):
-            # Fuse the last two components, so that the transformed matrix is never materialized.
-            transform = cast("Any", before[-1]).column_transform
-            before = before[:-1]
-        for component in before:
-            n, f = component.output_counts(len(vectors), context.f)
-            devices = context.devices if n == len(vectors) else None
-            vectors = component(vectors, context)
-            assert len(vectors) == n
-            if context.weights is None:
-                context = replace(context, f=f, devices=devices)
+        reducer, height = self._reducer(len(vectors), context)
+
+        # Fuse the last two components if possible, so that their intermediate matrix is not built.
+        is_fused = reducer is not None and self._can_fuse(vectors)
+        unfused = self.before[:-1] if is_fused else self.before
+        for component in unfused:
+            vectors, context = _preaggregate(component, vectors, context)
         if reducer is None:
-            aggregate = self.rule(vectors, context)
-            shape = vectors.shape[1:]
-            if (found := np.shape(aggregate)) != shape:
-                raise ValueError(f"{self.rule} returned shape {found}, expected {shape}")
-            return np.asarray(aggregate, np.float64)
-        transform = transform(vectors, context) if transform else np.asarray
-        return by_columns(lambda block: reducer(transform(block)), vectors, rows)
+            return self._apply_rule(vectors, context)
+
+        transform: ColumnTransform = np.asarray  # the identity
+        if is_fused:
+            last: Any = self.before[-1]
+            transform = last.column_transform(vectors, context)
+        return by_columns(lambda block: reducer(transform(block)), vectors, rows=height)
+
+    def _can_fuse(self, vectors: Vectors) -> bool:
+        """Return True if the last pre-aggregator can run on one block of columns at a time."""
+        # For a tall matrix, the n×n transform of NNM would be larger than its result.
+        if not self.before or is_tall(vectors):
+            return False
+        return has_shortcut(self.before[-1].__class__, "__call__", "column_transform")
+
+    def _apply_rule(self, vectors: Vectors, context: Context) -> Floats:
+        """Call the aggregator, which may be a plug-in, and check the shape of its result."""
+        aggregate = self.rule(vectors, context)
+        shape = np.shape(aggregate)
+        expected = vectors.shape[1:]
+        if shape != expected:
+            raise ValueError(f"{self.rule} returned shape {shape}, expected {expected}")
+        return np.asarray(aggregate, np.float64)
 
     @property
     def reads_rows(self) -> bool:
         """True for a built-in coordinate-wise aggregator after at most one pre-aggregator."""
         # Plug-ins, including subclasses of built-in components, expect an array.
-        is_builtin = all(x.__module__.startswith("comlad.") for x in (self.rule, *self.before))
-        is_separable = any(hasattr(self.rule, x) for x in ("column_reducer", "aggregate_sparse"))
+        components = (self.rule, *self.before)
+        is_builtin = all(component.__module__.startswith("comlad.") for component in components)
+        is_separable = hasattr(self.rule, "column_reducer") or hasattr(
+            self.rule, "aggregate_sparse"
+        )
         return is_builtin and is_separable and len(self.before) <= 1
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
         context = self._checked(rows, context)
-        before = cast("Any", self.before)
-        reducer, n = self._reducer(len(rows), context)
-        transform = before[0].column_transform(rows, context) if before else np.asarray
+        reducer, height = self._reducer(len(rows), context)
+        transform: ColumnTransform = np.asarray  # the identity
+        if self.before:
+            preaggregator: Any = self.before[0]
+            transform = preaggregator.column_transform(rows, context)
         if reducer is None:
             return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
+
+        # NNM often makes many rows equal, and sorting only the distinct rows is faster.
         if isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
             distinct, copies = transform.without_copies()
             if len(copies) <= MAX_DISTINCT:
                 transform = distinct
                 reducer = replace(reducer, copies=copies)
-        return by_columns(lambda block: reducer(transform(block)), rows, n, out)
+        return by_columns(lambda block: reducer(transform(block)), rows, rows=height, out=out)
 
     def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
         """The aggregator's `column_reducer`, if it applies, and the number of its input vectors."""
@@ -232,15 +279,20 @@ class Aggregation:
         return cast("Any", self.rule).column_reducer(n, f), n
 
     def _output_counts(self, n: int, f: int) -> tuple[int, int]:
+        """The values of n and f after all pre-aggregators."""
         for component in self.before:
             n, f = component.output_counts(n, f)
         return n, f
 
     def simplified(self, context: Context, n: int) -> Context:
         """Drop equal weights, unless the n vectors are too few for the unweighted aggregator."""
-        plain = context.without_equal_weights()
+        unweighted = context.without_equal_weights()
+        if unweighted is context:
+            return context
         # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
-        return context if plain is context or self.shortfall(n, plain.f) else plain
+        if self.shortfall(n, unweighted.f):
+            return context
+        return unweighted
 
     def _checked(self, vectors: Matrix, context: Context) -> Context:
         """Check n, f and the weights; drop equal weights if the unweighted aggregator applies."""
@@ -252,20 +304,40 @@ class Aggregation:
         return self.simplified(context, len(vectors))
 
 
+def _preaggregate(
+    component: PreAggregator, vectors: Vectors, context: Context
+) -> tuple[Vectors, Context]:
+    """Run a pre-aggregator, and return its output and the context for the next component."""
+    n, f = component.output_counts(len(vectors), context.f)
+    devices = context.devices if n == len(vectors) else None
+    output = component(vectors, context)
+    assert len(output) == n
+    if context.weights is None:
+        context = replace(context, f=f, devices=devices)
+    return output, context
+
+
 def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Context]:
-    if not (dropped := non_finite_rows(vectors)):
+    """Remove the rows with NaN or infinity, and lower f by their number or weight."""
+    dropped = non_finite_rows(vectors)
+    if not dropped:
         return vectors, context
+
     finite = np.delete(np.arange(len(vectors)), dropped)
-    devices = None if context.devices is None else tuple(context.devices[row] for row in finite)
-    left = vectors[finite]
-    kept = replace(context, weights=of_rows(context.weights, finite))
-    f = max(context.f - (context.count(vectors) - kept.count(left)), 0)
-    return left, replace(kept, f=f, devices=devices)
+    devices = None
+    if context.devices is not None:
+        devices = tuple(context.devices[row] for row in finite)
+    weights = of_rows(context.weights, finite)
+    dropped_weight = context.count(vectors) - total_weight(weights, len(finite))
+    f = max(context.f - dropped_weight, 0)
+    return vectors[finite], replace(context, f=f, devices=devices, weights=weights)
 
 
 def non_finite_rows(vectors: Vectors) -> list[int]:
+    """The indices of the rows that contain NaN or infinity."""
     # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
-    suspects = np.flatnonzero(~np.isfinite(np.einsum("ij->i", vectors))).tolist()
+    sums = np.einsum("ij->i", vectors)
+    suspects = np.flatnonzero(~np.isfinite(sums)).tolist()
     return [row for row in suspects if not np.isfinite(vectors[row]).all()]
 
 
@@ -282,6 +354,8 @@ def _weights_objection(component: Any) -> str | None:
             return "it selects a subset of whole devices; use caf, or mda with exact = false"
         case Bucketing():
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
+
     is_declared = has_shortcut(component.__class__, "__call__", "uses_weights")
+    uses_weights = is_declared and component.uses_weights
     fix = "its class must use context.weights and set uses_weights = True"
-    return None if is_declared and component.uses_weights else fix
+    return None if uses_weights else fix

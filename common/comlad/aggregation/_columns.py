@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,14 +15,29 @@ from comlad.aggregation._protocol import ColumnReducer
 
 # Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
 Columns = Floats | list[NDArray[np.floating]]
-# The minimum or the maximum of two rows.
-_Step = tuple[np.ufunc, int, int]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
 _FEW = 12
 _FEW_FLOAT32 = 24
 # With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
 MAX_DISTINCT = 6
+
+
+class _Step(NamedTuple):
+    """The minimum or the maximum of two rows, which are identified by their truth tables."""
+
+    function: np.ufunc
+    first: int
+    second: int
+
+
+class _Comparison(NamedTuple):
+    """A comparator of a sorting network: row `low` gets the minimum, and row `high` the maximum."""
+
+    low: int
+    high: int
+    is_low_used: bool
+    is_high_used: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +51,24 @@ class SortedColumns:
     def __call__(self, block: Vectors) -> Floats:
         if self.copies is not None:
             return self.reduce(_sort_copies(block, self.copies, self.trim))
-        few = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
+
+        max_rows = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
         # The network is slow for narrow blocks, because each comparison takes two numpy calls.
-        sort = _sort if len(block) > few or block.shape[1] < WIDE else _sort_by_network
-        return self.reduce(sort(block, self.trim))
+        if len(block) > max_rows or block.shape[1] < WIDE:
+            return self.reduce(_sort(block, self.trim))
+        return self.reduce(_sort_by_network(block, self.trim))
 
 
 def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnReducer:
     """The coordinate-wise mean after dropping `trim` values, or that weight, at each end."""
     if weights is None:
         return SortedColumns(column_means, trim)
-    return lambda block: _trimmed_means(*_sort_weighted(block, weights), trim)
+
+    def reduce(block: Vectors) -> Floats:
+        columns, column_weights = _sort_weighted(block, weights)
+        return _trimmed_means(columns, column_weights, trim)
+
+    return reduce
 
 
 def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -> ColumnReducer:
@@ -54,18 +76,25 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
     if weights is None:
         return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
 
+    trimmed_mean = trimmed_mean_reducer(trim, weights)
+
     def reduce(block: Vectors) -> Floats:
-        distances = np.abs(block - trimmed_mean_reducer(trim, weights)(block))
-        shares = first_copies(np.lexsort((block.T, distances.T)), weights, count) / count
+        distances = np.abs(block - trimmed_mean(block))
+        nearest_first = np.lexsort((block.T, distances.T))
+        shares = first_copies(nearest_first, weights, count) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))
 
     return reduce
 
 
 def column_means(columns: Columns) -> Floats:
-    if len(columns) <= 2:  # a median, which must stay finite even if the sum overflows
-        low, *high = (row.astype(np.float64) for row in columns)
-        return 0.5 * low + 0.5 * high[0] if high else low
+    """The mean of each column in float64, shape (w,)."""
+    if len(columns) == 1:
+        return columns[0].astype(np.float64)
+    if len(columns) == 2:  # a median, which must stay finite even if the sum overflows
+        low, high = (row.astype(np.float64) for row in columns)
+        return 0.5 * low + 0.5 * high
+
     if isinstance(columns, list):
         total = columns[0].astype(np.float64)
         for row in columns[1:]:
@@ -76,32 +105,40 @@ def column_means(columns: Columns) -> Floats:
 
 
 def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
+    """Average the `count` values of each sorted column that are nearest to its trimmed mean."""
     centers = column_means(columns[trim : len(columns) - trim])
     columns = np.asarray(columns, np.float64)
+
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
     # nearer one can be included.
     spare = len(columns) - count
-    lesser = columns[:spare]
-    greater = columns[count:]
-    less = centers - lesser <= greater - centers
+    lower = columns[:spare]
+    upper = columns[count:]
+    is_lower_nearer = centers - lower <= upper - centers
     if count < spare:
         included = np.ones(columns.shape, dtype=bool)
-        included[:spare] &= less
-        included[count:] &= ~less
+        included[:spare] &= is_lower_nearer
+        included[count:] &= ~is_lower_nearer
         return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
+
     # At least half of the values are included: one of each pair, and all unpaired values.
-    nearer = np.where(less, lesser, greater)
+    nearer = np.where(is_lower_nearer, lower, upper)
     total: Floats = np.einsum("ij->j", columns[spare:count]) + np.einsum("ij->j", nearer)
     return total / count
 
 
 def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
     """Average sorted columns without the weight `trim` at each end; overwrites `weights`."""
-    count = int(weights[:, :1].sum()) - 2 * trim
+    total = int(weights[:, :1].sum())  # the same in every column
+    count = total - 2 * trim
+
+    # Accumulate the weights down each column, starting at −trim.
     weights[0] -= trim
-    for below, row in pairwise(weights):  # several times faster than cumsum along this axis
-        np.add(row, below, out=row)
-    kept = weights.clip(0, count, out=weights)  # cumulative, including each value
+    for previous, row in pairwise(weights):  # several times faster than cumsum along this axis
+        np.add(row, previous, out=row)
+
+    # Clipping removes both trimmed ends. The differences are then the weights that remain.
+    kept = weights.clip(0, count, out=weights)
     kept[1:] -= kept[:-1]
     return np.asarray(np.einsum("ij,ij->j", kept / count, columns))
 
@@ -111,20 +148,23 @@ def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
     # Faster than argsort: sort integer keys that order like the values and store the row in their
     # lowest bits. Only float64 values that differ in those bits alone can end up swapped.
     n, width = block.shape
-    row_bits = (1 << (n - 1).bit_length()) - 1
+    row_mask = (1 << (n - 1).bit_length()) - 1
     keys = block.astype(np.float64).view(np.int64)
-    keys ^= (keys >> 63) & (2**63 - 1)
-    keys &= ~row_bits
+    keys ^= (keys >> 63) & (2**63 - 1)  # reverses the order of the negative values
+    keys &= ~row_mask
     keys |= np.arange(n)[:, None]
+
     if n > _FEW or width < WIDE:
         keys.sort(axis=0)
     else:
-        keys = np.stack(_sort_by_network(keys, 0))
-    keys &= row_bits
-    return block.take(keys * width + np.arange(width)), weights.take(keys)
+        keys = np.stack(_sort_by_network(keys, trim=0))
+
+    rows = np.bitwise_and(keys, row_mask, out=keys)
+    return block.take(rows * width + np.arange(width)), weights.take(rows)
 
 
 def _sort(block: Vectors, trim: int) -> Floats:
+    """Sort each column with numpy, and drop `trim` rows at each end."""
     # Transpose, because sorting along the contiguous axis is several times faster. For 100 vectors,
     # np.partition takes 8 times as long, and a sorting network 4 times as long.
     columns = block.T.copy()
@@ -162,38 +202,48 @@ def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Ste
     A row is identified by its truth table. Two min/max expressions that agree on zeros and ones
     agree on all numbers (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed only once.
     """
-    given = _truth_tables(len(copies))
-    rows = [table for table, count in zip(given, copies, strict=True) for _ in range(count)]
+    inputs = _truth_tables(len(copies))
+    rows = []
+    for table, count in zip(inputs, copies, strict=True):
+        rows.extend([table] * count)
+
     steps: dict[int, _Step] = {}
     for low, high in _network(len(rows)):
         first = rows[low]
         second = rows[high]
         rows[low] = first & second
         rows[high] = first | second
-        steps.setdefault(rows[low], (np.minimum, first, second))
-        steps.setdefault(rows[high], (np.maximum, first, second))
+        steps.setdefault(rows[low], _Step(np.minimum, first, second))
+        steps.setdefault(rows[high], _Step(np.maximum, first, second))
     results = rows[trim : len(rows) - trim]
-    used = set(results).difference(given)
-    for result, (_, *operands) in reversed(steps.items()):
+
+    # Walk backward to find the steps on which the results depend.
+    used = set(results).difference(inputs)
+    for result, step in reversed(steps.items()):
         if result in used:
-            used |= set(operands).difference(given)
-    return {result: step for result, step in steps.items() if result in used}, results
+            used |= {step.first, step.second}.difference(inputs)
+    used_steps = {result: step for result, step in steps.items() if result in used}
+    return used_steps, results
 
 
 @cache
 def _truth_tables(n: int) -> list[int]:
     """The n rows, as bitmasks, of the matrix whose columns are all 2^n binary vectors."""
-    return [sum(1 << column for column in range(2**n) if column >> row & 1) for row in range(n)]
+    tables = []
+    for row in range(n):
+        columns_with_one = [column for column in range(2**n) if (column >> row) & 1]
+        tables.append(sum(1 << column for column in columns_with_one))
+    return tables
 
 
 @cache
-def _steps(n: int, trim: int) -> tuple[tuple[int, int, bool, bool], ...]:
+def _steps(n: int, trim: int) -> tuple[_Comparison, ...]:
     """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
     used = set(range(trim, n - trim))
     steps = []
     for low, high in reversed(_network(n)):
         if low in used or high in used:
-            steps.append((low, high, low in used, high in used))
+            steps.append(_Comparison(low, high, is_low_used=low in used, is_high_used=high in used))
             used |= {low, high}
     return tuple(reversed(steps))
 
@@ -204,9 +254,13 @@ def _network(n: int) -> tuple[tuple[int, int], ...]:
     pairs = []
     for level in range((n - 1).bit_length()):
         size = 2**level  # the length of the sorted runs that are merged in pairs
-        for step in (size >> shift for shift in range(level + 1)):
-            for low in range(step % size, n - step):
-                same_run = low // (2 * size) == (low + step) // (2 * size)
-                if same_run and (low - step % size) // step % 2 == 0:
-                    pairs.append((low, low + step))
+        for shift in range(level + 1):
+            gap = size >> shift
+            offset = gap % size
+            for low in range(offset, n - gap):
+                high = low + gap
+                in_same_merge = low // (2 * size) == high // (2 * size)
+                in_even_segment = (low - offset) // gap % 2 == 0
+                if in_same_merge and in_even_segment:
+                    pairs.append((low, high))
     return tuple(pairs)

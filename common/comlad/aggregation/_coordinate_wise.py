@@ -13,6 +13,8 @@ from comlad.aggregation._copies import Weights, as_factors, times_weights, toler
 from comlad.aggregation._protocol import ColumnReducer, Component, Context, NeedsHonestMajority
 from comlad.config import require
 
+_FLOAT32_MAGNITUDE_MASK = 2**31 - 1  # all bits except the sign
+
 
 @dataclass(frozen=True, slots=True)
 class Mean(Component):
@@ -32,7 +34,8 @@ class Mean(Component):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        return np.bincount(indices, times_weights(values, context.weights), dimension) / n
+        weighted = times_weights(values, context.weights)
+        return np.bincount(indices, weighted, minlength=dimension) / n
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +51,21 @@ class MeanOfSenders(Component):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
-        column = as_factors(context.weights, len(vectors))[:, None]
+        factors = as_factors(context.weights, len(vectors))[:, None]
 
         def mean(block: Vectors) -> Floats:
-            senders = (column * (block != 0)).sum(axis=0)
-            return np.asarray((column * block).sum(axis=0) / np.maximum(senders, 1))
+            senders = (factors * (block != 0)).sum(axis=0)
+            sums = (factors * block).sum(axis=0)
+            return np.asarray(sums / np.maximum(senders, 1))
 
         return by_columns(mean, vectors)
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        senders = np.bincount(indices, times_weights(values != 0, context.weights), dimension)
-        sums = np.bincount(indices, times_weights(values, context.weights), dimension)
+        weights = context.weights
+        senders = np.bincount(indices, times_weights(values != 0, weights), minlength=dimension)
+        sums = np.bincount(indices, times_weights(values, weights), minlength=dimension)
         return sums / np.maximum(senders, 1)
 
 
@@ -90,7 +95,8 @@ class Trimming(Component):
         return f if self.trim is None else tolerated_count(self.trim, n)
 
     def shortfall(self, n: int, f: int) -> str | None:
-        if 0 <= 2 * (count := self.removed_count(n, f)) < n:
+        count = self.removed_count(n, f)
+        if 0 <= 2 * count < n:
             return None
         if self.trim is None:
             return self._unmet("n > 2f", n, f)
@@ -104,10 +110,12 @@ class _MeanOfMiddle(Component, ABC):
     uses_weights = True
 
     @abstractmethod
-    def _trim(self, n: int, f: int) -> int: ...
+    def _trim(self, n: int, f: int) -> int:
+        """The number of values, or the weight, to drop at each end."""
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        trim = self._trim(self._checked_count(vectors, context), context.f)
+        n = self._checked_count(vectors, context)
+        trim = self._trim(n, context.f)
         return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
@@ -117,30 +125,14 @@ class _MeanOfMiddle(Component, ABC):
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
         trim = self._trim(n, context.f)
-        weights = context.weights
-        # Zeros sort between negative and positive values, so each sign is trimmed separately.
-        if weights is not None:
-            shares = _kept_weights(indices, values, weights, n, trim) / (n - 2 * trim)
-            return np.bincount(indices, shares * values, dimension).astype(np.float64, copy=False)
-        # Trimming empties every column with at most `trim` values, as is common in sparse data.
-        may_remain = np.bincount(indices)[indices] > trim
-        groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
-        # The smallest values of a group are dropped only if the column has few zeros.
-        left = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
-        groups = groups[left]
-        magnitudes = magnitudes[left]
-        is_first = np.ones(len(groups), bool)
-        is_first[1:] = groups[1:] != groups[:-1]
-        # np.add.reduceat would sum in a different order.
-        sums = np.bincount(is_first.cumsum() - 1, magnitudes)
-        columns, are_negative = np.divmod(groups[is_first], 2)
-        # Write only the columns that have values, so that untouched pages need no memory.
-        total = np.zeros(dimension)
-        positive = are_negative == 0
-        total[columns[positive]] = sums[positive]
-        total[columns[~positive]] -= sums[~positive]
-        total[columns] = total[columns] / (n - 2 * trim)
-        return total
+        if context.weights is None:
+            return _sparse_trimmed_mean(indices, values, n=n, dimension=dimension, trim=trim)
+
+        shares = _kept_weights(indices, values, context.weights, total=n, trim=trim) / (
+            n - 2 * trim
+        )
+        means = np.bincount(indices, shares * values, minlength=dimension)
+        return means.astype(np.float64, copy=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +167,9 @@ class Median(NeedsHonestMajority, _MeanOfMiddle):
 
     def kappa(self, n: int, f: int) -> float:
         """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
-        return 4 * (1 + f / (n - 2 * f)) ** 2 if 2 * f < n else math.inf
+        if 2 * f >= n:
+            return math.inf
+        return 4 * (1 + f / (n - 2 * f)) ** 2
 
     def _trim(self, n: int, f: int) -> int:
         return (n - 1) // 2  # keeps the one or two middle values
@@ -197,11 +191,13 @@ class MeanAroundMedian(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
-        f = context.f
-        return by_columns(mean_around_reducer((n - 1) // 2, n - f, context.weights), vectors)
+        reducer = mean_around_reducer(
+            trim=(n - 1) // 2, count=n - context.f, weights=context.weights
+        )
+        return by_columns(reducer, vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
-        return mean_around_reducer((n - 1) // 2, n - f)
+        return mean_around_reducer(trim=(n - 1) // 2, count=n - f)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,12 +216,14 @@ class Phocas(Trimming):
         return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        b = self.removed_count(n := self._checked_count(vectors, context), context.f)
-        return by_columns(mean_around_reducer(b, n - b, context.weights), vectors)
+        n = self._checked_count(vectors, context)
+        b = self.removed_count(n, context.f)
+        reducer = mean_around_reducer(trim=b, count=n - b, weights=context.weights)
+        return by_columns(reducer, vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         b = self.removed_count(n, f)
-        return mean_around_reducer(b, n - b)
+        return mean_around_reducer(trim=b, count=n - b)
 
 
 def _kappa_around(kappa: float, n: int, f: int) -> float:
@@ -236,21 +234,64 @@ def _kappa_around(kappa: float, n: int, f: int) -> float:
     |aggregate − x̄| ≤ 2/(n − f) · Σ|x − c|, summed over the replaced values. Its square is at most
     4f/(n − f) times the mean of (x − c)² over S, which is V + (c − x̄)².
     """
-    return 4 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
+    if not math.isfinite(kappa):
+        return math.inf
+    return 4 * f / (n - f) * (1 + kappa)
+
+
+def _sparse_trimmed_mean(
+    indices: Indices, values: Floats, *, n: int, dimension: int, trim: int
+) -> Floats:
+    """The trimmed mean of n sparse vectors, whose indices and values are concatenated.
+
+    Zeros sort between negative and positive values, so each sign is trimmed separately. A *group*
+    consists of the values with the same column and sign; see `_group_ids`.
+    """
+    # Trimming empties every column with at most `trim` values, as is common in sparse data.
+    may_remain = np.bincount(indices)[indices] > trim
+    groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
+
+    # The smallest values of a group are dropped only if the column has few zeros.
+    is_kept = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
+    groups = groups[is_kept]
+    magnitudes = magnitudes[is_kept]
+
+    # Sum each group. np.add.reduceat would sum in a different order.
+    is_first = np.ones(len(groups), bool)
+    is_first[1:] = groups[1:] != groups[:-1]
+    sums = np.bincount(is_first.cumsum() - 1, magnitudes)
+    columns, sign_bits = np.divmod(groups[is_first], 2)
+    is_positive = sign_bits == 0
+
+    # Write only the columns that have values, so that untouched pages need no memory.
+    result = np.zeros(dimension)
+    result[columns[is_positive]] = sums[is_positive]
+    result[columns[~is_positive]] -= sums[~is_positive]
+    result[columns] = result[columns] / (n - 2 * trim)
+    return result
+
+
+def _group_ids(columns: Indices, values: Floats) -> Indices:
+    """The group of each value: 2 · column, plus 1 if the value is negative."""
+    return 2 * columns + (values < 0)
 
 
 def _kept_weights(
     columns: Indices, values: Floats, weights: Weights, total: int, trim: int
 ) -> Weights:
     """The weight that each value keeps after both signs are trimmed from the outside in."""
-    groups = 2 * columns + (values < 0)
+    groups = _group_ids(columns, values)
     order = np.lexsort((-np.abs(values), groups))
     groups = groups[order]
     ordered = weights[order]
+
+    # The weight of the larger values in the same group.
     larger = ordered.cumsum() - ordered  # may wrap around, but differences stay correct
     larger -= larger[np.searchsorted(groups, groups)]
+
+    low, high = trim, total - trim
     kept = np.empty_like(weights)
-    kept[order] = (larger + ordered).clip(trim, total - trim) - larger.clip(trim, total - trim)
+    kept[order] = (larger + ordered).clip(low, high) - larger.clip(low, high)
     return kept
 
 
@@ -262,17 +303,20 @@ def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
 
 
 def _sort_by_group(columns: Indices, values: Floats) -> tuple[Indices, Floats]:
-    """Sort by group (2 · column, plus 1 if negative), then by descending magnitude; return both."""
+    """Sort by group, then by descending magnitude; return the groups and the magnitudes."""
     with np.errstate(over="ignore", under="ignore"):
         singles = values.astype(np.float32)
-    if not (singles == values).all() or columns.max(initial=0) >= 2**31:
-        groups = 2 * columns + (values < 0)
+    fits_in_64_bits = (singles == values).all() and columns.max(initial=0) < 2**31
+    if not fits_in_64_bits:
+        groups = _group_ids(columns, values)
         magnitudes = np.abs(values)
         order = np.lexsort((-magnitudes, groups))
         return groups[order], magnitudes[order]
-    # Sorting integers is many times faster. For float32, group and magnitude fit into one integer,
-    # because the top bit of a float is its sign and the other bits order like its magnitude.
-    keys = columns << 32 | singles.view(np.uint32) ^ np.uint32(2**31 - 1)
+
+    # Sorting integers is many times faster. A key consists of the column, the sign bit, and the
+    # other 31 bits of the float32. Those order like the magnitude, so they are inverted.
+    mask = _FLOAT32_MAGNITUDE_MASK
+    keys = (columns << 32) | (singles.view(np.uint32) ^ np.uint32(mask))
     keys.sort()
-    bits = (keys & (2**31 - 1) ^ (2**31 - 1)).astype(np.uint32)
-    return keys >> 31, bits.view(np.float32).astype(np.float64)
+    magnitude_bits = ((keys & mask) ^ mask).astype(np.uint32)
+    return keys >> 31, magnitude_bits.view(np.float32).astype(np.float64)

@@ -25,9 +25,9 @@ def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weigh
     the same shape and is indexed by vector.
     """
     ordered = weights[order]
-    left = count - (ordered.cumsum(axis=-1) - ordered)
+    still_needed = count - (ordered.cumsum(axis=-1) - ordered)  # on reaching each vector
     taken = np.empty_like(ordered)
-    np.put_along_axis(taken, order, np.minimum(np.maximum(left, 0), ordered), axis=-1)
+    np.put_along_axis(taken, order, np.minimum(np.maximum(still_needed, 0), ordered), axis=-1)
     return taken
 
 
@@ -36,24 +36,29 @@ def mean_of_first(
 ) -> Floats:
     """The mean of the first `count` copies in the given order of the vectors, shape (Q,)."""
     if weights is not None:
-        return weighted_sum(first_copies(order, weights, count) / count, vectors)
-    return weighted_sum(np.full(count, 1 / count), vectors, order[:count])
+        shares = first_copies(order, weights, count) / count
+        return weighted_sum(shares, vectors)
+    return weighted_sum(np.full(count, 1 / count), vectors, rows=order[:count])
 
 
 def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) -> NDArray[Any]:
     """The `rank`-th smallest copy along the last axis, counting from 0."""
     if weights is None:
         return np.partition(values, rank, axis=-1)[..., rank]
+
+    # The result is the largest value among the first rank + 1 copies.
     taken = first_copies(np.argsort(values, axis=-1), weights, rank + 1)
-    return np.asarray(np.where(taken > 0, values, values.min(-1, keepdims=True)).max(axis=-1))
+    smallest = values.min(axis=-1, keepdims=True)
+    return np.asarray(np.where(taken > 0, values, smallest).max(axis=-1))
 
 
 def median_of(values: Floats, weights: Weights | None) -> float:
+    """The median of all copies of the values, which have shape (n,)."""
     if weights is None:
         return float(np.median(values))
     total = int(weights.sum())
-    middle = (order_statistic(values, weights, rank) for rank in ((total - 1) // 2, total // 2))
-    return sum(float(value) / 2 for value in middle)
+    middle_ranks = ((total - 1) // 2, total // 2)
+    return sum(float(order_statistic(values, weights, rank)) / 2 for rank in middle_ranks)
 
 
 def tolerated_count(tolerate: int | float, n: int) -> int:
@@ -64,6 +69,7 @@ def tolerated_count(tolerate: int | float, n: int) -> int:
 
 
 def total_weight(weights: Weights | None, n: int) -> int:
+    """W, or n without weights."""
     return n if weights is None else int(weights.sum())
 
 
@@ -72,8 +78,10 @@ def times_weights(values: NDArray[Any], weights: Weights | None) -> NDArray[Any]
 
 
 def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
+    """The weights of the given rows; None without weights."""
     return None if weights is None else weights[rows]
 
 
 def as_factors(weights: Weights | None, n: int) -> Floats:
+    """The weights as a new float64 array of shape (n,); ones without weights."""
     return np.ones(n) if weights is None else weights.astype(np.float64)

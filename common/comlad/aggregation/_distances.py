@@ -7,7 +7,6 @@ For many short vectors (`is_tall`), the n×n matrices are factored or computed i
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from operator import gt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,11 +16,15 @@ from comlad.aggregation._columns import trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, of_rows, order_statistic, total_weight
 from comlad.errors import ConfigError, ErrorCode
 
-# Block sizes that keep temporary arrays in the cache: in values, and in columns.
-_BLOCK = 2**19
-_COLUMNS = 2**14
+# Block sizes that keep temporary arrays in the cache.
+_BLOCK_VALUES = 2**19
+_BLOCK_COLUMNS = 2**14
 # Below this ratio of squared distance to squared norm, inner products lose digits to rounding.
 _CLOSE = 1e-4
+# Within a cluster, norms differ by a factor of at most (1 + √_CLOSE)/(1 − √_CLOSE), rounded up.
+_CLUSTER_NORM_RATIO = 1.03
+# Squared norms below this value may have lost digits to underflow.
+_SMALLEST_SQUARE = 1e-280
 # Sums and small multiples of squared norms up to this value do not overflow.
 _LARGEST_SQUARE = 1e300
 # Up to this many vectors, n×n matrices are small, and are always computed whole.
@@ -34,7 +37,11 @@ _MIRRORED = 10
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FactoredGram:
-    """Y Yᵀ for a factor Y of shape (n, Q), whose rows have the squared norms `squares`."""
+    """The Gram matrix Y Yᵀ, stored as its factor Y of shape (n, Q).
+
+    `squares` holds the squared norms of the rows of Y. Products with a vector never build the n×n
+    matrix; `np.asarray` does.
+    """
 
     factor: Floats
     squares: Floats
@@ -55,18 +62,21 @@ class FactoredGram:
     def blocks(self) -> Iterator[tuple[slice, Floats]]:
         """Yield consecutive rows and their entries, shape (m, n); overflows are not finite."""
         factor = self.factor
-        (n, dimension) = self.factor.shape
-        # Keeping the entries right of the diagonal for later rows saves half of the products.
+        n, dimension = factor.shape
+        # The matrix is symmetric. Keeping the entries right of the diagonal for later rows saves
+        # half of the products.
         is_mirrored = n <= _MIRRORED * dimension
-        left: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
+        left_parts: dict[int, list[Floats]] = {start: [] for start in range(0, n, _HEIGHT)}
+
         for start in range(0, n, _HEIGHT):
             rows = slice(start, start + _HEIGHT)
+            first_column = start if is_mirrored else 0
             with np.errstate(over="ignore", invalid="ignore"):
-                block = factor[rows] @ factor[start if is_mirrored else 0 :].T
+                block = factor[rows] @ factor[first_column:].T
             if is_mirrored:
-                block = np.hstack([*left.pop(start), block])
-                for later, parts in left.items():
-                    parts.append(block[:, later : later + _HEIGHT].T.copy())
+                block = np.hstack([*left_parts.pop(start), block])
+                for later_start, parts in left_parts.items():
+                    parts.append(block[:, later_start : later_start + _HEIGHT].T.copy())
             yield rows, block
 
 
@@ -80,10 +90,13 @@ def inner_products(vectors: Matrix, weights: Weights | None = None) -> Floats:
     gram = _products(vectors)
     if weights is None and not _may_be_clustered(gram):
         return gram
+
     # Do not center on the mean: one huge Byzantine vector moves it so far that the differences
     # between honest vectors are lost to rounding.
-    row, square = central_row(gram, weights)
-    return gram if square > _CLOSE * gram[row, row] else _products(vectors, center=row)
+    center, squared_radius = central_row(gram, weights)
+    if squared_radius > _CLOSE * gram[center, center]:
+        return gram
+    return _products(vectors, center=center)
 
 
 def central_row(gram: Floats, weights: Weights | None = None) -> tuple[int, float]:
@@ -101,13 +114,17 @@ def finite_gram(
 ) -> tuple[NDArray[np.intp], Floats | FactoredGram]:
     """The rows whose squared norms do not overflow, in the given order, and their Gram matrix.
 
-    Raises NormOverflowError unless these rows are the majority.
+    Raises:
+        NormOverflowError: These rows are not the majority.
     """
-    gram = (_factored_gram if is_tall(vectors) else inner_products)(vectors, weights)
+    gram = _gram(vectors, weights)
     in_range = gram.diagonal() < _LARGEST_SQUARE
     rows = np.flatnonzero(in_range) if order is None else order[in_range[order]]
-    if total_weight(of_rows(weights, rows), len(rows)) <= total_weight(weights, len(vectors)) // 2:
+
+    weight_in_range = total_weight(of_rows(weights, rows), len(rows))
+    if weight_in_range <= total_weight(weights, len(vectors)) // 2:
         raise NormOverflowError("the squared norms of at least half of the vectors overflow")
+
     if isinstance(gram, FactoredGram):
         return rows, FactoredGram(gram.factor[rows], gram.squares[rows])
     return rows, gram[np.ix_(rows, rows)]
@@ -133,20 +150,23 @@ def distance_blocks(
 ) -> Iterator[tuple[slice, Floats]]:
     """Yield consecutive rows of `squared_distances` and their entries, shape (m, n).
 
-    With `only_order`, row i merely sorts like ‖x_i − x_j‖², with the diagonal entry first.
+    With `only_order`, the entries of row i are not the distances, but they sort in the same order,
+    with the diagonal entry first.
     """
-    gram = (_factored_gram if is_tall(vectors) else inner_products)(vectors, weights)
-    squares = gram.diagonal().copy()
     n = len(vectors)
-    has_shortcut = only_order and max(squares.tolist()) < _LARGEST_SQUARE
-    for rows, block in gram.blocks() if isinstance(gram, FactoredGram) else [(slice(0, n), gram)]:
-        if has_shortcut:
+    gram = _gram(vectors, weights)
+    squares = gram.diagonal().copy()
+    can_omit_row_norm = only_order and max(squares.tolist()) < _LARGEST_SQUARE
+    blocks = gram.blocks() if isinstance(gram, FactoredGram) else [(slice(0, n), gram)]
+
+    for rows, block in blocks:
+        if can_omit_row_norm:  # ‖x_j‖² − 2 ⟨x_i, x_j⟩ takes fewer steps
             distances = np.multiply(block, -2, out=block)
-            distances += squares  # ‖x_j‖² − 2 ⟨x_i, x_j⟩, in fewer steps
+            distances += squares
         else:
             distances = _distances(block, squares, rows)
         if only_order:
-            distances.reshape(-1)[rows.start :: n + 1] = -np.inf
+            _fill_diagonal(distances, rows, n, -np.inf)
         yield rows, distances
 
 
@@ -165,7 +185,7 @@ def squared_distances_to(vectors: Matrix, point: Floats) -> Floats:
         differences = (row - part for row in vectors[:, columns])
         return np.array([difference @ difference for difference in differences])
 
-    width = max(_width(vectors) // 2, 1) if isinstance(vectors, Rows) else _COLUMNS
+    width = max(_width(vectors) // 2, 1) if isinstance(vectors, Rows) else _BLOCK_COLUMNS
     with np.errstate(over="ignore"):
         return sum_over_blocks(squares, vectors, width)
 
@@ -181,16 +201,29 @@ def norms(vectors: Matrix) -> Floats:
     """‖x_i‖₂ of all rows, shape (n,); accurate even if the squares overflow or underflow."""
     with np.errstate(over="ignore", under="ignore"):
         if isinstance(vectors, Rows):
-            starts = range(0, vectors.shape[1], width := _width(vectors))
-            return np.asarray(np.hypot.reduce([norms(vectors[:, i : i + width]) for i in starts]))
+            width = _width(vectors)
+            starts = range(0, vectors.shape[1], width)
+            block_norms = [norms(vectors[:, start : start + width]) for start in starts]
+            return np.asarray(np.hypot.reduce(block_norms))
+
         squares = np.einsum("ij,ij->i", vectors, vectors, dtype=np.float64)
         result: Floats = np.sqrt(squares)
-        for row in np.flatnonzero(~((squares > 1e-280) & (squares < np.inf))):
-            greatest = np.abs(vectors[row]).max(initial=0)
-            if greatest > 0:
-                scaled = vectors[row].astype(np.float64) / greatest
-                result[row] = greatest * np.sqrt(scaled @ scaled)
+
+        # Recompute the inaccurate rows after scaling them to a largest magnitude of 1.
+        is_accurate = (squares > _SMALLEST_SQUARE) & (squares < np.inf)
+        for row in np.flatnonzero(~is_accurate):
+            largest = np.abs(vectors[row]).max(initial=0)
+            if largest > 0:
+                scaled = vectors[row].astype(np.float64) / largest
+                result[row] = largest * np.sqrt(scaled @ scaled)
     return result
+
+
+def _gram(vectors: Matrix, weights: Weights | None) -> Floats | FactoredGram:
+    """The Gram matrix, which is factored if the vectors form a tall matrix."""
+    if is_tall(vectors):
+        return _factored_gram(vectors, weights)
+    return inner_products(vectors, weights)
 
 
 def _factored_gram(vectors: Matrix, weights: Weights | None) -> FactoredGram:
@@ -203,7 +236,8 @@ def _factored_gram(vectors: Matrix, weights: Weights | None) -> FactoredGram:
     with np.errstate(over="ignore", invalid="ignore"):
         median, squares = median_and_squares(vectors, weights)
         half = total_weight(weights, len(vectors)) // 2
-        if order_statistic(squares, weights, half) <= _CLOSE * (median @ median):
+        squared_radius = order_statistic(squares, weights, half)
+        if squared_radius <= _CLOSE * (median @ median):
             return FactoredGram(factor - median, squares)
         return FactoredGram(factor, np.einsum("ij,ij->i", factor, factor))
 
@@ -217,16 +251,22 @@ def _distances(block: Floats, squares: Floats, rows: slice) -> Floats:
             np.maximum(distances, 0, out=distances)  # keeps NaN
         if not np.isfinite(squares).all():
             distances[np.isnan(distances)] = np.inf
-    distances.reshape(-1)[rows.start :: len(squares) + 1] = 0
+    _fill_diagonal(distances, rows, len(squares), 0)
     return distances
+
+
+def _fill_diagonal(block: Floats, rows: slice, n: int, value: float) -> None:
+    """Set the diagonal of an n×n matrix within a block that holds the given rows of it."""
+    block.reshape(-1)[rows.start :: n + 1] = value
 
 
 def _may_be_clustered(gram: Floats) -> bool:
     """Return False if the norms alone show that no row is close to more than half of the rows."""
-    # In a cluster, the ratio of the norms is at most (1 + √_CLOSE)/(1 − √_CLOSE).
     ascending = sorted(gram.diagonal().tolist())
     half = len(gram) // 2
-    return not all(map(gt, ascending[half:], [1.03**2 * square for square in ascending]))
+    # The smallest and the largest squared norm of each run of half + 1 rows.
+    extremes = zip(ascending, ascending[half:], strict=False)
+    return not all(high > _CLUSTER_NORM_RATIO**2 * low for low, high in extremes)
 
 
 def _products(vectors: Matrix, center: int | None = None) -> Floats:
@@ -236,7 +276,8 @@ def _products(vectors: Matrix, center: int | None = None) -> Floats:
 
     def products(columns: slice) -> Floats:
         block = vectors[:, columns].astype(np.float64, copy=False)
-        block = block if center is None else block - block[center]
+        if center is not None:
+            block = block - block[center]
         return np.asarray(np.dot(block, block.T))  # unlike @, it releases the GIL for few rows
 
     # Each block adds an n×n matrix to the sum, so blocks of many rows must be wide.
@@ -245,7 +286,8 @@ def _products(vectors: Matrix, center: int | None = None) -> Floats:
 
 
 def _width(vectors: Matrix) -> int:
-    return max(_BLOCK // len(vectors), 1)
+    """The number of columns in a block of all rows."""
+    return max(_BLOCK_VALUES // len(vectors), 1)
 
 
 def is_tall(vectors: Matrix) -> bool:

@@ -39,20 +39,28 @@ class _KrumScores(Component):
         Among the chosen x_k and its m neighbors, t ≥ m + 1 − f vectors are honest. Summing
         ‖x_k − x̄‖² ≤ 2‖x_k − x_i‖² + 2‖x_i − x̄‖² over them gives t‖x_k − x̄‖² ≤ 6(n − f)V.
         """
-        honest = n - 2 * f - (self.neighbors == "n-f-2")
-        return 6 * (n - f) / honest if honest > 0 else math.inf
+        m = self._neighbor_count(n, f)
+        t = m + 1 - f
+        return 6 * (n - f) / t if t > 0 else math.inf
+
+    def _neighbor_count(self, n: int, f: int) -> int:
+        return n - f - 2 if self.neighbors == "n-f-2" else n - f - 1
 
     def _ranking(self, vectors: Vectors, context: Context) -> NDArray[np.intp]:
+        """The rows by ascending score, with ties in random order."""
         n = self._checked_count(vectors, context)
         weights = context.weights
-        count = n - context.f - (2 if self.neighbors == "n-f-2" else 1)
+        count = self._neighbor_count(n, context.f)
+
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):
             if weights is None:
                 scores[rows] = _scores(distances, count)
-            else:  # the nearest copy is the vector itself
-                nearest = first_copies(np.argsort(distances, kind="stable"), weights, count + 1)
-                scores[rows] = (nearest / n * np.where(nearest > 0, distances, 0)).sum(axis=1)
+            else:
+                # Take one more copy, because the nearest copy is the vector itself.
+                copies = first_copies(np.argsort(distances, kind="stable"), weights, count + 1)
+                # Mask the other distances, because 0 · inf would be NaN.
+                scores[rows] = (copies / n * np.where(copies > 0, distances, 0)).sum(axis=1)
         return context.ascending(scores)
 
 
@@ -70,7 +78,8 @@ class Krum(_KrumScores):
     uses_weights = True
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        return np.array(vectors[self._ranking(vectors, context)[0]], np.float64)
+        best = self._ranking(vectors, context)[0]
+        return np.array(vectors[best], np.float64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +103,15 @@ class MultiKrum(_KrumScores):
         The mean of the q ≤ n − f lowest scores is at most the mean of the honest scores, so Krum's
         bound also holds for the mean of ‖x_k − x̄‖² over the q selected vectors.
         """
-        return math.inf if self.removed_count(n, f) < f else _KrumScores.kappa(self, n, f)
+        if self.removed_count(n, f) < f:
+            return math.inf
+        return _KrumScores.kappa(self, n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        count = (n := context.count(vectors)) - self.removed_count(n, context.f)
-        return mean_of_first(vectors, self._ranking(vectors, context), context.weights, count)
+        n = context.count(vectors)
+        count = n - self.removed_count(n, context.f)
+        ranking = self._ranking(vectors, context)
+        return mean_of_first(vectors, ranking, context.weights, count)
 
     def removed_count(self, n: int, f: int) -> int:
         return f if self.select is None else max(n - self.select, 0)
@@ -134,21 +147,26 @@ class Bulyan(Component):
             return 0.0
         if n <= 4 * f:
             return math.inf
-        median = 4 * (1 + f / (n - 4 * f)) ** 2
-        within = math.sqrt((n - f) / (n - 3 * f)) * (math.sqrt(1 + median) + math.sqrt(median))
-        return (within + math.sqrt(2 * f / (n - 3 * f))) ** 2
+        m = 4 * (1 + f / (n - 4 * f)) ** 2
+        to_subset_mean = math.sqrt((n - f) / (n - 3 * f)) * (math.sqrt(1 + m) + math.sqrt(m))
+        between_means = math.sqrt(2 * f / (n - 3 * f))
+        return (to_subset_mean + between_means) ** 2
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
-        order = context.rng.permutation(n)
+        f = context.f
+        order = context.rng.permutation(n)  # breaks ties at random
         distances = squared_distances(vectors)[np.ix_(order, order)]
+
         remaining = np.arange(n)
-        while len(remaining) > 2 * context.f:
-            count = min(max(len(remaining) - context.f - 2, 1), len(remaining) - 1)
-            best = np.argmin(_scores(distances[np.ix_(remaining, remaining)], count))
-            remaining = np.delete(remaining, best)
+        while len(remaining) > 2 * f:
+            others = len(remaining) - 1
+            neighbors = min(max(others - f - 1, 1), others)
+            scores = _scores(distances[np.ix_(remaining, remaining)], neighbors)
+            remaining = np.delete(remaining, np.argmin(scores))
         selected = np.sort(np.delete(order, remaining))
-        mean = mean_around_reducer((len(selected) - 1) // 2, n - 4 * context.f)
+
+        mean = mean_around_reducer(trim=(len(selected) - 1) // 2, count=n - 4 * f)
         return by_columns(lambda block: mean(block[selected]), vectors, rows=len(selected))
 
 

@@ -38,37 +38,46 @@ class NearestNeighborMixing(Component):
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """8f/(n − f) · (1 + κ), from Lemma 1 of the paper."""
-        return 8 * f / (n - f) * (1 + kappa) if math.isfinite(kappa) else math.inf
+        if not math.isfinite(kappa):
+            return math.inf
+        return 8 * f / (n - f) * (1 + kappa)
 
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         # Draw even if there are no ties, because the aggregator may use the generator next.
         order = context.rng.permutation(len(vectors))
         blocks = self._weights(vectors, context, lambda: order)
         if not is_tall(vectors):
-            [(_, weights)] = blocks
+            [(_, weights)] = blocks  # only a tall matrix has more than one block
             return by_columns(Mixing(weights), vectors)
+
         mixed = np.empty(vectors.shape, vectors.dtype)
         for rows, weights in blocks:
             np.matmul(weights, vectors, out=mixed[rows])
         return mixed
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
-        order = cache(lambda: context.rng.permutation(len(vectors)))
-        return Mixing(np.vstack([block for _, block in self._weights(vectors, context, order)]))
+        # Most rounds have no ties, so draw the order only if it is needed, and at most once.
+        draw_order = cache(lambda: context.rng.permutation(len(vectors)))
+        blocks = self._weights(vectors, context, draw_order)
+        return Mixing(np.vstack([weights for _, weights in blocks]))
 
     def _weights(
-        self, vectors: Matrix, context: Context, order: Callable[[], NDArray[np.intp]]
+        self, vectors: Matrix, context: Context, draw_order: Callable[[], NDArray[np.intp]]
     ) -> Iterator[tuple[slice, Vectors]]:
-        """Yield consecutive rows of the n×n mixing matrix and their entries."""
+        """Yield consecutive rows of the n×n mixing matrix and their entries.
+
+        `draw_order` returns the permutation of the vectors that breaks ties.
+        """
         count = self._checked_count(vectors, context) - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         for rows, distances in distance_blocks(vectors, context.weights, only_order=True):
             if context.weights is None:
-                yield rows, _smallest(distances, count, order) * vectors.dtype.type(1 / count)
+                share = vectors.dtype.type(1 / count)
+                yield rows, _smallest(distances, count, draw_order) * share
             else:
-                drawn = order()
-                nearest = drawn[np.argsort(distances[:, drawn], kind="stable")]
-                copies = first_copies(nearest, context.weights, count)
+                order = draw_order()
+                nearest_first = order[np.argsort(distances[:, order], kind="stable")]
+                copies = first_copies(nearest_first, context.weights, count)
                 yield rows, (copies / count).astype(vectors.dtype)
 
 
@@ -99,8 +108,9 @@ def _smallest(
     smallest: NDArray[np.bool_] = distances <= thresholds
     if np.count_nonzero(smallest) == count * len(smallest):
         return smallest
-    # In these rows too many values are equal to the threshold.
-    rows = (np.count_nonzero(smallest, axis=1) > count).nonzero()[0]
+
+    # In these rows, too many values equal the threshold. Keep the first ones in a random order.
+    rows = np.flatnonzero(np.count_nonzero(smallest, axis=1) > count)
     order = draw_order()
     ordered = distances[rows][:, order]
     threshold = thresholds[rows]
@@ -136,7 +146,7 @@ class Bucketing(Component):
         )
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
-        buckets = -(-n // self.size)
+        buckets = (n + self.size - 1) // self.size
         return buckets, min(f, buckets)
 
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
@@ -149,16 +159,16 @@ class Bucketing(Component):
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
 
-        def means(block: Vectors) -> Vectors:
+        def bucket_means(block: Vectors) -> Vectors:
             means = np.empty((len(buckets), block.shape[1]), block.dtype)
-            for mean, (first, *others) in zip(means, buckets, strict=True):
-                total = block[first].astype(np.float64)  # float32 sums of huge vectors overflow
-                for other in others:
-                    total += block[other]
-                np.divide(total, 1 + len(others), out=mean, casting="same_kind")
+            for mean, bucket in zip(means, buckets, strict=True):
+                total = block[bucket[0]].astype(np.float64)  # float32 sums of huge vectors overflow
+                for row in bucket[1:]:
+                    total += block[row]
+                np.divide(total, len(bucket), out=mean, casting="same_kind")
             return means
 
-        return means
+        return bucket_means
 
 
 class _Clipper(Component, ABC):
@@ -168,7 +178,8 @@ class _Clipper(Component, ABC):
     uses_weights = True
 
     @abstractmethod
-    def _limit(self, row_norms: Floats, context: Context) -> float: ...
+    def _limit(self, row_norms: Floats, context: Context) -> float:
+        """The maximum norm in this round, given the norms of all vectors, shape (n,)."""
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         return n, f
@@ -178,11 +189,12 @@ class _Clipper(Component, ABC):
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         self._checked_count(vectors, context)
-        factors = np.ones(len(vectors))
         row_norms = norms(vectors)
         limit = self._limit(row_norms, context)
-        large = row_norms > limit
-        factors[large] = limit / row_norms[large]
+
+        is_clipped = row_norms > limit
+        factors = np.ones(len(vectors))
+        factors[is_clipped] = limit / row_norms[is_clipped]
         return lambda block: block * factors[:, None].astype(block.dtype)
 
 
@@ -203,9 +215,9 @@ class Clipping(_Clipper):
     limit: float | Literal["median"]
 
     def __post_init__(self) -> None:
-        is_valid = not isinstance(self.limit, str) and 0 < self.limit < math.inf
+        is_positive = not isinstance(self.limit, str) and 0 < self.limit < math.inf
         requirement = 'must be a positive number or "median"'
-        require(is_valid or self.limit == "median", "limit", self.limit, requirement)
+        require(is_positive or self.limit == "median", "limit", self.limit, requirement)
 
     def _limit(self, row_norms: Floats, context: Context) -> float:
         return float(np.median(row_norms)) if self.limit == "median" else self.limit

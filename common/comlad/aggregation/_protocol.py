@@ -160,15 +160,19 @@ class Component(Validated):
         return None if n >= 1 else self._unmet("n ≥ 1", n, f)
 
     def _unmet(self, requirement: str, n: int, f: int) -> str:
+        """The `shortfall` message for a requirement such as "n > 2f"."""
         return f"{type(self).__name__} requires {requirement}, but n = {n} and f = {f}"
 
     def _checked_count(self, vectors: Sized, context: Context) -> int:
         """Return `context.count(vectors)`, or raise ConfigError if there is a `shortfall`."""
-        require_enough(self.shortfall(n := context.count(vectors), context.f))
+        n = context.count(vectors)
+        require_enough(self.shortfall(n, context.f))
         return n
 
 
 class NeedsHonestMajority(Component):
+    """The base class of components that require n > 2f."""
+
     __slots__ = ()
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -176,5 +180,6 @@ class NeedsHonestMajority(Component):
 
 
 def require_enough(shortfall: str | None) -> None:
+    """Raise ConfigError with the reason that a `shortfall` method returned, if there is one."""
     if shortfall is not None:
         raise ConfigError(shortfall, code="too-few-replies")

@@ -39,13 +39,18 @@ class MoNNA(NeedsHonestMajority):
     uses_weights = True
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
+        # Proof of the bound: k ≤ f Byzantine vectors replace k honest x_j, and are no farther from
+        # the trusted x_t. So (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖ over the replaced vectors.
+        # That is at most 2√(k Σ‖x_j − x_t‖²) over all honest vectors, where the sum is
+        # (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
         n = self._checked_count(vectors, context)
         trusted = vectors[trusted_row(self.trusted, context)]
-        nearest = context.ascending(squared_distances_to(vectors, trusted))
-        return mean_of_first(vectors, nearest, context.weights, n - context.f)
+        nearest_first = context.ascending(squared_distances_to(vectors, trusted))
+        return mean_of_first(vectors, nearest_first, context.weights, count=n - context.f)
 
 
 def trusted_row(trusted: int, context: Context) -> int:
+    """The row of the trusted device; raises ConfigError if it is missing or has been merged."""
     if context.devices is None:
         raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
     if trusted not in context.devices:
@@ -75,14 +80,19 @@ class NormThresholding(Component):
     def removed_count(self, n: int, f: int) -> int:
         if self.beta is None:
             return f
-        return n - max(math.ceil((1 - self.beta) * n - 1e-9), 1)  # (1 - 0.7) * 10 is above 3
+        kept = math.ceil((1 - self.beta) * n - 1e-9)  # in floating point, (1 - 0.7) * 10 is above 3
+        return n - max(kept, 1)
 
     def shortfall(self, n: int, f: int) -> str | None:
-        return None if f >= 0 and 0 <= self.removed_count(n, f) < n else self._unmet("n > f", n, f)
+        if f >= 0 and 0 <= self.removed_count(n, f) < n:
+            return None
+        return self._unmet("n > f", n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        count = (n := self._checked_count(vectors, context)) - self.removed_count(n, context.f)
-        return mean_of_first(vectors, context.ascending(norms(vectors)), context.weights, count)
+        n = self._checked_count(vectors, context)
+        count = n - self.removed_count(n, context.f)
+        smallest_first = context.ascending(norms(vectors))
+        return mean_of_first(vectors, smallest_first, context.weights, count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,15 +120,20 @@ class FLTrust(Component):
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         root = trusted_row(self.trusted, context)
-        lengths = norms(vectors)
-        divisors = np.where(lengths > 0, lengths, np.inf)
+        row_norms = norms(vectors)
+        divisors = np.where(row_norms > 0, row_norms, np.inf)  # a zero vector stays zero
         direction = vectors[root] / divisors[root, None]
+
         total = 0.0
-        weights = 0.0
-        # Normalize each row first, since a product with a huge vector could overflow.
+        total_trust = 0.0
         for row in np.delete(np.arange(len(vectors)), root):
+            # Normalize first, since a product with a huge vector could overflow.
             unit = vectors[row] / divisors[row, None]
-            if (cosine := float(unit @ direction)) > 0:
+            cosine = float(unit @ direction)
+            if cosine > 0:
                 total = total + cosine * unit
-                weights = weights + cosine
-        return np.array(total * (lengths[root] / weights) if weights else vectors[root], np.float64)
+                total_trust += cosine
+
+        if total_trust == 0:
+            return np.array(vectors[root], np.float64)
+        return np.array(total * (row_norms[root] / total_trust), np.float64)

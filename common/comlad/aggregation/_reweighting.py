@@ -23,6 +23,8 @@ from comlad.config import PositiveFloat, PositiveInt
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
 _EXACT = 1000
+# The default smoothing of the geometric median, relative to the radius of the majority.
+_RELATIVE_SMOOTHING = 1e-6
 # The geometric median stops when no weight changes by more than this fraction.
 _WEIGHT_TOLERANCE = 1e-12
 # Maximum correntropy stops when the norm of a step is at most this fraction of the bandwidth.
@@ -62,25 +64,38 @@ class GeometricMedian(NeedsHonestMajority):
         It is infinite if the result may be inexact: with fewer iterations, a fixed ν or a zero
         start.
         """
-        exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
-        return Median().kappa(n, f) if exact else math.inf
+        is_exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
+        return Median().kappa(n, f) if is_exact else math.inf
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         if self.start == "median" or isinstance(gram, FactoredGram):
-            squares = median_and_squares(vectors, context.weights)[1]
+            _, squares = median_and_squares(vectors, context.weights)
+
+        # Find a small ball that contains more than half of the vectors.
         if isinstance(gram, FactoredGram):  # finding the central row would take n² distances
-            row = int(squares[rows].argmin())
-            square = float(order_statistic(squares, context.weights, n // 2))
+            center = int(squares[rows].argmin())
+            squared_radius = float(order_statistic(squares, context.weights, n // 2))
         else:
-            row, square = central_row(gram, of_rows(context.weights, rows))
-        if square == 0 and self.smoothing is None:  # more than half of the vectors are equal
-            return np.array(vectors[rows[row]], np.float64)
-        smoothing = self.smoothing or 1e-6 * math.sqrt(square)
-        distances = (norms(vectors) if self.start == "zero" else np.sqrt(squares))[rows]
-        copies = as_factors(context.weights, len(vectors))[rows]
-        weights = np.zeros(len(rows))
+            center, squared_radius = central_row(gram, of_rows(context.weights, rows))
+        if squared_radius == 0 and self.smoothing is None:  # most vectors are equal
+            return np.array(vectors[rows[center]], np.float64)
+
+        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squares)
+        weights = self._weiszfeld_weights(
+            gram,
+            distances=distances_to_start[rows],
+            copies=as_factors(context.weights, len(vectors))[rows],
+            smoothing=self.smoothing or _RELATIVE_SMOOTHING * math.sqrt(squared_radius),
+        )
+        return weighted_sum(weights, vectors, rows)
+
+    def _weiszfeld_weights(
+        self, gram: Floats | FactoredGram, *, distances: Floats, copies: Floats, smoothing: float
+    ) -> Floats:
+        """Iterate from the given distances to the initial z, and return the final α_i / Σ α_j."""
+        weights = np.zeros(len(copies))
         for _ in range(self.iterations):
             previous = weights
             weights = copies / np.maximum(smoothing, distances)
@@ -89,7 +104,7 @@ class GeometricMedian(NeedsHonestMajority):
                 break
             # From now on, z is a weighted mean of the vectors.
             distances = np.sqrt(squared_distances_to_mean(gram, weights))
-        return weighted_sum(weights, vectors, rows)
+        return weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +138,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
             variance = self.bandwidth * self.bandwidth  # may be infinite; ** would raise
         if variance == 0:  # most vectors are equal to the start
             return start
+
         rows, gram = finite_gram(vectors, context.weights)
         copies = as_factors(context.weights, len(vectors))[rows]
         weights = _kernel(squares[rows], variance, copies)
@@ -130,8 +146,9 @@ class MaximumCorrentropy(NeedsHonestMajority):
             squares = squared_distances_to_mean(gram, weights)
             previous = weights
             weights = _kernel(squares, variance, copies)
-            step = weights - previous
-            if step @ gram @ step <= _STEP_TOLERANCE**2 * variance:
+            change = weights - previous
+            squared_step = change @ gram @ change  # the squared distance by which z moves
+            if squared_step <= _STEP_TOLERANCE**2 * variance:
                 break
         return weighted_sum(weights, vectors, rows)
 
@@ -175,13 +192,16 @@ class CenteredClipping(NeedsHonestMajority):
         n = self._checked_count(vectors, context)
         dimension = vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
+
         for _ in range(self.iterations):
             distances = np.sqrt(squared_distances_to(vectors, center))
             radius = median_of(distances, context.weights) if self.radius is None else self.radius
             factors = as_factors(context.weights, len(vectors))
-            far = distances > radius
-            factors[far] *= radius / distances[far]
-            center = weighted_sum(factors / n, vectors) + (1 - factors.sum() / n) * center
+            is_clipped = distances > radius
+            factors[is_clipped] *= radius / distances[is_clipped]
+            # The update of v, rearranged as a weighted mean of the vectors and v.
+            center_weight = 1 - factors.sum() / n
+            center = weighted_sum(factors / n, vectors) + center_weight * center
         return center
 
 
@@ -215,19 +235,22 @@ class FABA(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
+        tie_order = context.rng.permutation(len(vectors))
         # Vectors whose norms overflow are the farthest from any mean, so they are removed first.
-        order, gram = finite_gram(vectors, context.weights, context.rng.permutation(len(vectors)))
-        copies = as_factors(context.weights, len(vectors))[order]
-        count = sum(map(int, copies.tolist()))  # a sum of floats is not exact above 2^53
-        while count > n - context.f:
+        rows, gram = finite_gram(vectors, context.weights, tie_order)
+        copies = as_factors(context.weights, len(vectors))[rows]
+        count = sum(int(weight) for weight in copies.tolist())  # a float sum is inexact above 2^53
+
+        final_count = n - context.f
+        while count > final_count:
             # Recompute the mean: subtracting a huge vector would leave its rounding error behind.
             squares = squared_distances_to_mean(gram, copies / count)
-            farthest = np.argmax(np.where(copies, squares, -1))
+            farthest = np.argmax(np.where(copies != 0, squares, -1))
             # The farthest vector stays the farthest after one of its copies is removed.
-            removed = min(int(copies[farthest]), count - (n - context.f))
+            removed = min(int(copies[farthest]), count - final_count)
             copies[farthest] -= removed
             count -= removed
-        return weighted_sum(copies / count, vectors, order)
+        return weighted_sum(copies / count, vectors, rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,17 +290,19 @@ class CAF(NeedsHonestMajority):
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
-        weights = best = as_factors(context.weights, len(vectors))[rows]
-        lowest = math.inf
+        weights = as_factors(context.weights, len(vectors))[rows]
+
+        best_weights = weights
+        lowest_eigenvalue = math.inf
         while weights.sum() > n - 2 * context.f:
             eigenvalue, scores = _top_direction(np.asarray(gram), weights)
-            if eigenvalue < lowest:
-                lowest = eigenvalue
-                best = weights
+            if eigenvalue < lowest_eigenvalue:
+                lowest_eigenvalue = eigenvalue
+                best_weights = weights
             if not scores.any():  # all remaining vectors are equal
                 break
             weights = weights * (1 - scores)
-        return weighted_sum(best / best.sum(), vectors, rows)
+        return weighted_sum(best_weights / best_weights.sum(), vectors, rows)
 
 
 def _top_direction(gram: Floats, weights: Floats) -> tuple[float, Floats]:
@@ -285,11 +310,15 @@ def _top_direction(gram: Floats, weights: Floats) -> tuple[float, Floats]:
     shares = weights / weights.sum()
     to_mean = gram @ shares
     centered = gram - to_mean[:, None] - to_mean + shares @ to_mean
+
     # The covariance Σ p_i y_i y_iᵀ has the eigenvalues of the n×n matrix √p_i ⟨y_i, y_j⟩ √p_j,
     # and v = Σ √p_i u_i y_i / √λ for an eigenvector u of that matrix.
     roots = np.sqrt(shares)
-    values, bases = np.linalg.eigh(roots[:, None] * centered * roots)
-    along = np.where(weights > 0, np.abs(centered @ (roots * bases[:, -1])), 0)
-    if (farthest := along.max()) > 0:
-        along /= farthest  # before squaring, which could overflow
-    return float(values[-1]), along**2
+    eigenvalues, eigenvectors = np.linalg.eigh(roots[:, None] * centered * roots)
+    projections = np.abs(centered @ (roots * eigenvectors[:, -1]))
+    projections = np.where(weights > 0, projections, 0)
+
+    farthest = projections.max()
+    if farthest > 0:
+        projections /= farthest  # before squaring, which could overflow
+    return float(eigenvalues[-1]), projections**2

@@ -20,6 +20,10 @@ _SUBSETS = 200_000
 _WORK = 200_000_000
 # The total size of the matrices that are decomposed in one call.
 _BATCH = 1_000_000
+# Distances or eigenvalues within this relative difference are tied.
+_TIE_TOLERANCE = 1e-12
+# The relative margin for rounding errors when a lower bound rules out a subset.
+_PRUNING_MARGIN = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,33 +76,43 @@ class MDA(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
-        order = context.rng.permutation(len(vectors))
-        ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
         size = n - context.f
+        order = context.rng.permutation(len(vectors))  # breaks ties at random
+        ranks = _rank(squared_distances(vectors, context.weights)[np.ix_(order, order)])
+
+        # The `size` vectors nearest to this center form the smallest ball.
         radii = order_statistic(ranks, of_rows(context.weights, order), size - 1)
-        # The first `size` of these vectors form the smallest ball.
-        nearest = np.argsort(ranks[np.argmin(radii)], kind="stable")
-        chosen = _smallest_diameter(ranks, size, nearest[:size]) if self.exact else nearest
+        center = np.argmin(radii)
+        nearest = np.argsort(ranks[center], kind="stable")
+
+        chosen = _smallest_diameter(ranks, size, ball=nearest[:size]) if self.exact else nearest
         return mean_of_first(vectors, order[chosen], context.weights, size)
 
 
 def _rank(distances: Floats) -> NDArray[np.intp]:
     """The rank of each distance; distances that differ only by rounding share a rank."""
     values = np.unique(distances)
-    new = np.append(True, values[1:] > values[:-1] * (1 + 1e-12))
-    return np.asarray((np.cumsum(new) - 1)[np.searchsorted(values, distances)])
+    starts_new_rank = np.append(True, values[1:] > values[:-1] * (1 + _TIE_TOLERANCE))
+    value_ranks = np.cumsum(starts_new_rank) - 1
+    return np.asarray(value_ranks[np.searchsorted(values, distances)])
 
 
 def _smallest_diameter(ranks: NDArray[np.intp], size: int, ball: NDArray[np.intp]) -> list[int]:
-    """The first subset of that size, in lexicographic order, with the smallest diameter."""
+    """The first subset of `size` vectors, in lexicographic order, with the smallest diameter.
+
+    `ranks` orders the pairwise distances, shape (n, n). `ball` is any subset of that size; its
+    diameter is the upper limit of the search.
+    """
 
     def is_feasible(diameter: int) -> bool:
-        return Conflicts(ranks > diameter).cover(len(ranks) - size) is not None
+        conflicts = Conflicts(ranks > diameter)
+        return conflicts.cover(budget=len(ranks) - size) is not None
 
     # All members of the subset are within one diameter of each other.
     low = int(np.partition(ranks, size - 1, axis=1)[:, size - 1].min())
     high = int(ranks[np.ix_(ball, ball)].max())
-    diameter = bisect_left(range(high), True, lo=low, key=is_feasible)
+    diameter = bisect_left(range(high), True, lo=low, key=is_feasible)  # the first feasible one
+
     clique = Conflicts(ranks > diameter).first_clique(size)
     assert clique is not None
     return clique
@@ -115,68 +129,86 @@ class Conflicts:
     def __init__(self, matrix: NDArray[np.bool_]) -> None:
         apart = matrix & ~np.eye(len(matrix), dtype=bool)
         rows = np.packbits(apart, axis=1, bitorder="little")
-        self._of = [int.from_bytes(row.tobytes(), "little") for row in rows]
-        self._all = (1 << len(matrix)) - 1
+        self._neighbors = [int.from_bytes(row.tobytes(), "little") for row in rows]
+        self._all_vertices = (1 << len(matrix)) - 1
 
     def cover(self, budget: int) -> int | None:
         """A set of at most `budget` vertices that covers all conflicts; None if there is none."""
-        return self._cover(self._all, budget)
+        return self._cover(self._all_vertices, budget)
 
     def first_clique(self, size: int) -> list[int] | None:
         """The first clique of `size` vertices in lexicographic order; None if there is none."""
         clique: list[int] = []
-        rest = outside = self._all
-        for vertex, conflicts in enumerate(self._of):
-            if len(clique) == size or not rest >> vertex & 1:
+        candidates = self._all_vertices
+        # The candidates outside of this cover are known to complete the clique.
+        known_cover = self._all_vertices
+        for index, neighbors in enumerate(self._neighbors):
+            vertex = 1 << index
+            if len(clique) == size or not (candidates & vertex):
                 continue
-            rest ^= 1 << vertex
-            compatible = rest & ~conflicts
-            # The vertices that are not `outside` are known to complete the clique.
-            if outside >> vertex & 1:
-                spare = len(clique) + 1 + compatible.bit_count() - size
-                if (cover := self._cover(compatible, spare)) is None:
+            candidates ^= vertex
+            compatible = candidates & ~neighbors
+
+            if known_cover & vertex:
+                still_needed = size - len(clique) - 1
+                cover = self._cover(compatible, budget=compatible.bit_count() - still_needed)
+                if cover is None:
                     continue
-                outside = cover
-            clique.append(vertex)
-            rest = compatible
+                known_cover = cover
+            clique.append(index)
+            candidates = compatible
         return clique if len(clique) == size else None
 
     def _cover(self, among: int, budget: int) -> int | None:
+        """Like `cover`, but only for the conflicts within the set `among`."""
+        # First collect the vertices that need no branching, until a pass finds no more of them.
         forced = 0
-        is_reducible = True
-        while is_reducible:  # first find the vertices that need no branching
-            is_reducible = False
-            rest = among
+        has_changed = True
+        while has_changed:
+            has_changed = False
+            unvisited = among
             degrees = {}
-            while rest := rest & among:
-                vertex = rest & -rest
-                rest ^= vertex
-                neighbors = self._of[vertex.bit_length() - 1] & among
-                if (degree := neighbors.bit_count()) == 0:
+            while unvisited:
+                vertex = unvisited & -unvisited  # the lowest bit
+                neighbors = self._neighbors[vertex.bit_length() - 1] & among
+                degree = neighbors.bit_count()
+                if degree == 0:
                     among ^= vertex
                 elif degree > budget or degree == 1:
                     # A vertex with more conflicts than the budget is in every cover. If a vertex
                     # has a single conflict, some smallest cover contains its neighbor.
-                    forced |= vertex if degree > budget else neighbors
+                    required = vertex if degree > budget else neighbors
+                    forced |= required
                     among &= ~forced
                     budget -= 1
-                    is_reducible = True
+                    has_changed = True
                 else:
                     degrees[vertex] = degree
+                unvisited &= among & ~vertex
             if budget < 0:
                 return None
+
         if not degrees:
             return forced
+        cover = self._branch(among, budget, degrees)
+        return None if cover is None else forced | cover
+
+    def _branch(self, among: int, budget: int, degrees: dict[int, int]) -> int | None:
+        """Find a cover with the vertex of the highest degree, or otherwise with its neighbors."""
         vertex, degree = max(degrees.items(), key=lambda item: item[1])
+        # No vertex covers more than `degree` conflicts, and the sum counts each conflict twice.
         if sum(degrees.values()) > 2 * budget * degree:
             return None
-        if (cover := self._cover(among & ~vertex, budget - 1)) is not None:
-            return forced | vertex | cover
+
+        cover = self._cover(among & ~vertex, budget - 1)
+        if cover is not None:
+            return vertex | cover
         if degree == 2:  # only cycles remain, and all vertices of a cycle are equivalent
             return None
-        neighbors = self._of[vertex.bit_length() - 1] & among
+
+        neighbors = self._neighbors[vertex.bit_length() - 1] & among
         cover = self._cover(among & ~(vertex | neighbors), budget - degree)
-        return None if cover is None else forced | neighbors | cover
+        return None if cover is None else neighbors | cover
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,9 +225,15 @@ class SMEA(NeedsHonestMajority):
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
-        if (reason := NeedsHonestMajority.shortfall(self, n, f)) or _feasible(n, f):
+        reason = NeedsHonestMajority.shortfall(self, n, f)
+        if reason is not None:
             return reason
-        most = next(fewer for fewer in range(f) if not _feasible(n, fewer + 1))
+        if _feasible(n, f):
+            return None
+
+        most = 0
+        while _feasible(n, most + 1):
+            most += 1
         return f"SMEA cannot search all subsets of {n} vectors with f = {f}; it requires f ≤ {most}"
 
     def kappa(self, n: int, f: int) -> float:
@@ -211,13 +249,16 @@ class SMEA(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
+        tie_order = context.rng.permutation(n)
         # A subset has no finite eigenvalue if the norm of one of its vectors overflows.
-        order, gram = finite_gram(vectors, None, context.rng.permutation(n))
-        chosen = order[_smallest_eigenvalue(np.asarray(gram), min(n - context.f, len(order)))]
-        return mean_of_first(vectors, chosen, None, len(chosen))
+        rows, gram = finite_gram(vectors, order=tie_order)
+        size = min(n - context.f, len(rows))
+        chosen = rows[_smallest_eigenvalue(np.asarray(gram), size)]
+        return mean_of_first(vectors, chosen, weights=None, count=len(chosen))
 
 
 def _feasible(n: int, f: int) -> bool:
+    """Return True if all subsets of n − f vectors can be searched within a few seconds."""
     subsets = math.comb(n, f)
     return f == 0 or (subsets <= _SUBSETS and subsets * (n - f) ** 2 <= _WORK)
 
@@ -227,28 +268,34 @@ def _smallest_eigenvalue(gram: Floats, size: int) -> NDArray[np.intp]:
     n = len(gram)
     if size == n:
         return np.arange(n)
+
     count = math.comb(n, size)
     members = itertools.chain.from_iterable(itertools.combinations(range(n), size))
     subsets = np.fromiter(members, np.intp, count * size).reshape(count, size)
+
     # The variance along any direction is a lower bound on the top eigenvalue. Byzantine vectors
     # stand out along the top eigenvector of all vectors, so that direction prunes most subsets.
     bounds = _along_top(gram)[subsets].var(axis=1)
     order = np.argsort(bounds, kind="stable")
+
     eigenvalues = np.full(count, np.inf)
     batch = max(_BATCH // size**2, 1)
     for start in range(0, count, batch):
         rows = order[start : start + batch]
-        if bounds[rows[0]] > eigenvalues.min() * (1 + 1e-9):
+        if bounds[rows[0]] > eigenvalues.min() * (1 + _PRUNING_MARGIN):
             break
         centered = _centered(gram[subsets[rows, :, None], subsets[rows, None, :]])
-        eigenvalues[rows] = np.maximum(np.linalg.eigvalsh(centered)[:, -1] / size, 0)
-    # Eigenvalues that differ only by rounding are tied.
-    return np.asarray(subsets[np.argmax(eigenvalues <= eigenvalues.min() * (1 + 1e-12))])
+        top_eigenvalues = np.linalg.eigvalsh(centered)[:, -1]
+        eigenvalues[rows] = np.maximum(top_eigenvalues / size, 0)
+
+    is_smallest = eigenvalues <= eigenvalues.min() * (1 + _TIE_TOLERANCE)
+    return np.asarray(subsets[np.argmax(is_smallest)])
 
 
 def _along_top(gram: Floats) -> Floats:
     """⟨v, x_i⟩ up to a constant, where v is the top eigenvector of the overall covariance."""
-    top = np.linalg.eigh(_centered(gram))[1][:, -1]
+    _, eigenvectors = np.linalg.eigh(_centered(gram))
+    top = eigenvectors[:, -1]
     # Use the uncentered products: next to a huge Byzantine vector, the centered products of honest
     # vectors are pure rounding error.
     along = gram @ top

@@ -22,13 +22,22 @@ _MAX_REPEATS = 10  # the maximum number of devices that get the same warning
 
 @dataclass(frozen=True, slots=True)
 class Weighting:
-    """The weights of all devices by ID or name, including the devices that do not reply."""
+    """The weights of all devices by ID or name, including the devices that do not reply.
+
+    Args:
+        weights: The weight of each device.
+        tolerate: The fraction of the samples, or the number of devices, that may be Byzantine. A
+            number assumes that the largest devices are Byzantine.
+        overstated: The reported and the certified count of each device that reports too many.
+        noun: The word for a device in messages.
+        is_unbounded: True if a device can obtain any weight by reporting it.
+    """
 
     weights: Mapping[Any, int]
-    tolerate: int | float  # the fraction of the samples, or the number of largest devices, in F
-    overstated: Mapping[Any, tuple[int, int]]  # the reported count and the lower certified count
-    noun: str  # the word for a device in messages
-    is_unbounded: bool  # a device can obtain any weight by reporting it
+    tolerate: int | float
+    overstated: Mapping[Any, tuple[int, int]]
+    noun: str
+    is_unbounded: bool
 
     @classmethod
     def of(
@@ -43,19 +52,37 @@ class Weighting:
     ) -> "Weighting":
         """Weight each device by the minimum of its reported and its certified sample count.
 
-        `cap` is the maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
-        arXiv 2004.04986). `are_measured` means that the counts do not come from the devices.
+        Args:
+            reported: The sample count that each device reports, by ID or name.
+            tolerate: The fraction of the samples, or the number of devices, that may be Byzantine.
+            certified: Upper limits on the counts. A certified device that reports no count is
+                weighted by its limit.
+            cap: The maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
+                arXiv 2004.04986).
+            noun: The word for a device in messages.
+            are_measured: True if the counts do not come from the devices, and so cannot be false.
         """
         certified = certified or {}
-        over = {
-            i: (reported[i], most) for i, most in certified.items() if reported.get(i, 0) > most
-        }
-        weights = {**certified, **{i: count for i, count in reported.items() if i not in over}}
+        overstated = {}
+        for device, certified_count in certified.items():
+            if reported.get(device, 0) > certified_count:
+                overstated[device] = (reported[device], certified_count)
+
+        weights = dict(certified)
+        for device, count in reported.items():
+            if device not in overstated:
+                weights[device] = count
         if cap is not None and weights:
-            limit = _truncation(weights.values(), cap)
+            limit = _weight_limit(weights.values(), cap)
             weights = {device: min(weight, limit) for device, weight in weights.items()}
-        is_unbounded = not (are_measured or certified or cap)
-        return cls(dict(sorted(weights.items())), tolerate, over, noun, is_unbounded)
+
+        return cls(
+            weights=dict(sorted(weights.items())),
+            tolerate=tolerate,
+            overstated=overstated,
+            noun=noun,
+            is_unbounded=not (are_measured or certified or cap),
+        )
 
     @property
     def total(self) -> int:
@@ -65,15 +92,18 @@ class Weighting:
     def byzantine(self, faulty: Iterable[Any] = ()) -> int:
         """F, the weight that may be Byzantine, after subtracting the known `faulty` devices."""
         if isinstance(self.tolerate, Integral):
-            weight = sum(sorted(self.weights.values(), reverse=True)[: int(self.tolerate)])
+            descending = sorted(self.weights.values(), reverse=True)
+            weight = sum(descending[: int(self.tolerate)])
         else:
             weight = tolerated_count(self.tolerate, self.total)
-        return max(weight - sum(self.weights.get(device, 0) for device in faulty), 0)
+        faulty_weight = sum(self.weights.get(device, 0) for device in faulty)
+        return max(weight - faulty_weight, 0)
 
     def of_devices(self, devices: Iterable[Any]) -> Weights:
         """The weights of the given devices, for a `Context`; raises ConfigError on overflow."""
         weights = [self.weights[device] for device in devices]
-        require(sum(weights) < 2**63, "the total weight", sum(weights), "must be below 2^63")
+        total = sum(weights)
+        require(total < 2**63, "the total weight", total, "must be below 2^63")
         return np.array(weights, np.int64)
 
     def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
@@ -86,33 +116,51 @@ class Weighting:
         noun = self.noun
         if total >= 2**63:
             return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
-        if 2 * byzantine < total or not (total and aggregation.uses_f):
+        if 2 * byzantine < total or total == 0 or not aggregation.uses_f:
             return None
+
+        # A fraction is always below half, so `tolerate` is a number of devices here.
         count = int(self.tolerate)
-        n = len(self.weights)
-        largest = sorted(self.weights, key=self.weights.__getitem__, reverse=True)
-        who = f"{noun} {largest[0]} has" if count == 1 else f"the {count} largest {noun}s have"
-        # Rounded up to a whole percentage.
-        share = -(-100 * sum(self.weights[i] for i in largest[count : 2 * count]) // total) / 100
-        advice = f"set {key} to a fraction of the samples"
+        largest_first = sorted(self.weights, key=lambda device: self.weights[device], reverse=True)
+        if count == 1:
+            subject = f"{noun} {largest_first[0]} has"
+        else:
+            subject = f"the {count} largest {noun}s have"
+        return (
+            f"{key} = {count} requires an honest majority of the samples, but {subject} "
+            f"{self._percent(byzantine)} of the samples; {self._advice(key, count)}"
+        )
+
+    def _advice(self, key: str, count: int) -> str:
+        """Suggest settings for the case that the `count` largest devices have half the samples."""
+        descending = sorted(self.weights.values(), reverse=True)
+        next_largest = sum(descending[count : 2 * count])
+        percent = (100 * next_largest + self.total - 1) // self.total  # rounded up
+        share = percent / 100
         if 0 < share < 0.5:
-            others = f"other {noun}" if count == 1 else f"{count} other {noun}s"
+            others = f"other {self.noun}" if count == 1 else f"{count} other {self.noun}s"
             advice = f"set {key} = {share} to tolerate any {others}"
+        else:
+            advice = f"set {key} to a fraction of the samples"
+
+        n = len(self.weights)
         if 2 * count < n:
             advice += f", or turn weights off to tolerate any {count} of the {n}"
-        if self.is_unbounded:  # a lower tolerance would hand the run to a device that lies
+        if self.is_unbounded:  # a lower tolerance would let a false sample count take over the run
             advice = f"if a sample count may be false, {_REMEDY}. Only if all are true, {advice}"
-        found = f"{who} {self._percent(byzantine)} of the samples"
-        return f"{key} = {count} requires an honest majority of the samples, but {found}; {advice}"
+        return advice
 
     def check(self, aggregation: Aggregation, key: str) -> None:
         """Raise ConfigError if there is a `shortfall`."""
-        if (reason := self.shortfall(aggregation, key)) is not None:
-            raise ConfigError(reason, key=key.removeprefix("[").replace("] ", "."))
+        reason = self.shortfall(aggregation, key)
+        if reason is not None:
+            dotted_key = key.removeprefix("[").replace("] ", ".")  # "[a] b" becomes "a.b"
+            raise ConfigError(reason, key=dotted_key)
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
         """The devices whose weight exceeds F, or half of the total if the aggregator ignores F."""
-        if (limit := self._tolerated_weight(aggregation)) is None:
+        limit = self._tolerated_weight(aggregation)
+        if limit is None:
             limit = (self.total - 1) // 2
         return [device for device, weight in self.weights.items() if weight > limit]
 
@@ -124,25 +172,33 @@ class Weighting:
         ]
         if aggregation == Aggregation(Mean()) or not self.weights:  # nobody expects protection
             return _truncated(overstated)
-        general = [aggregation.warning(self.total, self.byzantine(), "samples")]
+
+        general = []
+        if warning := aggregation.warning(self.total, self.byzantine(), "samples"):
+            general.append(warning)
         if self.is_unbounded:
             general.append(f"any {self.noun} can overstate its samples to gain weight; {_REMEDY}")
-        limit = "which is at least half"
-        if (tolerated := self._tolerated_weight(aggregation)) is not None:
+
+        tolerated = self._tolerated_weight(aggregation)
+        if tolerated is None:
+            limit = "which is at least half"
+        else:
             limit = f"more than the {self._percent(tolerated)} that may be Byzantine"
         unprotected = [
             f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
             f"{limit}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
-        return [*filter(None, general), *_truncated(overstated), *_truncated(unprotected)]
+        return general + _truncated(overstated) + _truncated(unprotected)
 
     def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
         """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
         if aggregation.uses_f:
             return self.byzantine() if self.tolerate else None
         removed_count = getattr(aggregation.rule, "removed_count", None)
-        return None if removed_count is None else int(removed_count(self.total, self.byzantine()))
+        if removed_count is None:
+            return None
+        return int(removed_count(self.total, self.byzantine()))
 
     def _percent(self, weight: int) -> str:
         return f"{100 * weight / max(self.total, 1):.3g} %"
@@ -150,9 +206,10 @@ class Weighting:
 
 def check_tolerance(key: str, value: Any) -> None:
     """Raise ConfigError unless the value is a number of devices or a fraction below 0.5."""
-    is_valid = isinstance(value, Integral) or (isinstance(value, Real) and value < 0.5)
-    requirement = "must be a non-negative integer or a fraction below 0.5"
-    require(is_valid and value >= 0, key, value, requirement)
+    is_count = isinstance(value, Integral)
+    is_fraction = isinstance(value, Real) and value < 0.5
+    is_valid = (is_count or is_fraction) and value >= 0
+    require(is_valid, key, value, "must be a non-negative integer or a fraction below 0.5")
 
 
 def is_sample_count(value: Any) -> bool:
@@ -161,16 +218,22 @@ def is_sample_count(value: Any) -> bool:
     return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
 
 
-def _truncation(weights: Collection[int], cap: float) -> int:
+def _weight_limit(weights: Collection[int], cap: float) -> int:
     """The largest t with t ≤ cap · Σ min(w_i, t); 1 if there are too few devices for any t."""
 
     def exceeds(limit: int) -> bool:
-        return limit > tolerated_count(float(cap), sum(min(weight, limit) for weight in weights))
+        capped_total = sum(min(weight, limit) for weight in weights)
+        return limit > tolerated_count(float(cap), capped_total)
 
-    return max(bisect_left(range(1, max(weights) + 1), True, key=exceeds), 1)
+    # The limits start at 1, so the index of the first one that exceeds the cap is the last valid t.
+    limits = range(1, max(weights) + 1)
+    return max(bisect_left(limits, True, key=exceeds), 1)
 
 
 def _truncated(warnings: list[str]) -> list[str]:
-    more = len(warnings) - _MAX_REPEATS
-    note = [f"{more} similar warnings are not shown"] if more > 0 else []
-    return warnings[:_MAX_REPEATS] + note
+    """Replace all but the first `_MAX_REPEATS` warnings with a note."""
+    shown = warnings[:_MAX_REPEATS]
+    hidden = len(warnings) - len(shown)
+    if hidden:
+        shown.append(f"{hidden} similar warnings are not shown")
+    return shown
