@@ -1,4 +1,9 @@
-"""Gradient codes, which assign data subsets to devices and combine their gradients."""
+"""Gradient codes, which assign data subsets to devices and combine their gradients.
+
+Redundant subsets make the honest vectors more similar (LAD), or let the server decode the exact
+mean despite Byzantine devices (DRACO). Read `_protocol.py` first for the interfaces, then
+`_cyclic.py` for the simplest code.
+"""
 
 from comlad.coding._cyclic import Cyclic, possible_subsets
 from comlad.coding._draco import DracoCyclic, DracoRepetition
@@ -17,8 +22,6 @@ __all__ = [
     "Cyclic",
     "DecodableCoding",
     "DecodingResult",
-    "DracoCyclic",
-    "DracoRepetition",
     "ReceivedVectors",
     "coded_dtype",
     "possible_subsets",

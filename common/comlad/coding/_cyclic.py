@@ -50,7 +50,9 @@ class Cyclic(Validated):
     def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
         if self.tasks == "fixed":
             return np.arange(devices), np.arange(devices)
-        return rng.permutation(devices), rng.permutation(devices)
+        tasks = rng.permutation(devices)
+        permutation = rng.permutation(devices)
+        return tasks, permutation
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
         subsets = permutation.take(tasks[:, None] + np.arange(self.load), mode="wrap")
@@ -60,26 +62,27 @@ class Cyclic(Validated):
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         if self.load == 1:
-            only = rows[:, 0]
+            selected = rows[:, 0]
             # Avoid a copy, which for large gradients takes as long as aggregating them.
-            is_same = len(only) == len(gradients) and (only == np.arange(len(only))).all()
-            return gradients if is_same else gradients[only]
-        # Both paths below sum the gradients sequentially, in the order of `rows`.
+            is_identity = np.array_equal(selected, np.arange(len(gradients)))
+            return gradients if is_identity else gradients[selected]
+
         dimension = gradients.shape[1]
-        # Encode this many tasks per call, unless Q = 1: numpy sums one column in a different order.
-        count = _MAX_COPIED // (self.load * dimension) if dimension > 1 else 0
         coded = np.empty((len(rows), dimension), gradients.dtype)
-        if count:
-            for start in range(0, len(rows), count):
-                block = slice(start, start + count)
-                np.add.reduce(gradients.take(rows[block].T, axis=0), axis=0, out=coded[block])
-                coded[block] /= self.load
+        # Both paths below sum the gradients sequentially, in the order of `rows`. Q = 1 cannot be
+        # batched, because numpy sums a single column in a different order.
+        batch_size = _MAX_COPIED // (self.load * dimension) if dimension > 1 else 0
+        if batch_size > 0:
+            for start in range(0, len(rows), batch_size):
+                batch = slice(start, start + batch_size)
+                np.add.reduce(gradients.take(rows[batch].T, axis=0), axis=0, out=coded[batch])
+                coded[batch] /= self.load
         else:
-            for row, (first, second, *others) in zip(coded, rows, strict=True):
-                np.add(gradients[first], gradients[second], out=row)
+            for vector, (first, second, *others) in zip(coded, rows, strict=True):
+                np.add(gradients[first], gradients[second], out=vector)
                 for other in others:
-                    np.add(row, gradients[other], out=row)
-                np.divide(row, self.load, out=row)  # while it is in the cache
+                    np.add(vector, gradients[other], out=vector)
+                np.divide(vector, self.load, out=vector)  # while it is in the cache
         return coded
 
 
@@ -87,6 +90,8 @@ def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indi
     """The sorted subsets that can ever be assigned to these devices, out of N = `count`."""
     if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw differently
         # The server calls this for every join, so the time must not depend on N.
-        subsets = {(device + j) % count for device in devices for j in range(coding.load)}
+        subsets: set[int] = set()
+        for device in devices:
+            subsets.update((device + offset) % count for offset in range(coding.load))
         return np.array(sorted(subsets), np.intp)
     return np.arange(count)

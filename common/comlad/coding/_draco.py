@@ -2,9 +2,8 @@
 
 from bisect import bisect_left
 from collections import Counter
-from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import numpy as np
 from numpy.random import Generator
@@ -38,7 +37,9 @@ class Draco(Validated):
         return (self.load - 1) // 2
 
     def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
-        return rng.permutation(devices), rng.permutation(devices)
+        tasks = rng.permutation(devices)
+        permutation = rng.permutation(devices)
+        return tasks, permutation
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +58,12 @@ class DracoRepetition(Draco):
     requires: ClassVar[Literal["equality"]] = "equality"
 
     def check(self, devices: int) -> None:
-        loads = [load for load in range(3, devices + 1) if devices % load == 0]
-        place = bisect_left(loads, self.load)
-        nearest = " or ".join(map(str, loads[max(place - 1, 0) : place + 1])) or "more devices"
-        hint = f"the devices form groups of that size, so try {nearest}"
-        require(self.load in loads, "load", self.load, f"must be a divisor of {devices}", hint)
+        divisors = [load for load in range(3, devices + 1) if devices % load == 0]
+        position = bisect_left(divisors, self.load)
+        nearest = divisors[max(position - 1, 0) : position + 1]
+        suggestion = " or ".join(str(load) for load in nearest) if nearest else "more devices"
+        hint = f"the devices form groups of that size, so try {suggestion}"
+        require(self.load in divisors, "load", self.load, f"must be a divisor of {devices}", hint)
 
     def width(self, dimension: int) -> int:
         return dimension
@@ -74,9 +76,10 @@ class DracoRepetition(Draco):
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         coded = np.empty((len(rows), gradients.shape[1]), gradients.dtype)
-        means = dict[bytes, NDArray[np.float64]]()
+        means: dict[bytes, NDArray[np.float64]] = {}  # computed once per group
         for i, members in enumerate(rows):
-            if (key := members.tobytes()) not in means:  # computed once per group
+            key = members.tobytes()
+            if key not in means:
                 means[key] = gradients[members].sum(axis=0) / self.load
             coded[i] = means[key]
         return coded
@@ -86,34 +89,42 @@ class DracoRepetition(Draco):
         max_byzantine = self.max_byzantine(received.device_count)
         vectors = received.vectors
         groups = received.tasks // self.load
-        sizes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))
+        sizes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))  # the largest magnitudes
         largest = float(received.state.get("largest", 0.0))
-        failed = DecodingResult(None, (), received.state)
+        failed = DecodingResult(mean=None, suspects=(), state=received.state)
+
         majorities = []
-        trusted = set[int]()
+        agreeing_rows: set[int] = set()
         for group in range(received.device_count // self.load):
             members = np.flatnonzero((groups == group) & np.isfinite(sizes))
             if len(members) <= max_byzantine:
                 return failed
             # Byzantine devices cannot widen the bound: an honest vector is at least this large.
-            largest = max(largest, float(np.sort(sizes[members])[-1 - max_byzantine]))
-            vote = _vote(vectors[members], max_byzantine, received.rounding * largest)
+            honest_size = float(np.sort(sizes[members])[-1 - max_byzantine])
+            largest = max(largest, honest_size)
+            vote = _vote(vectors[members], max_byzantine, bound=received.rounding * largest)
             if vote is None:
                 return failed
-            majorities.append(vote[0])
-            trusted.update(members[vote[1]].tolist())
+            majorities.append(vote.majority)
+            agreeing_rows.update(members[vote.agrees].tolist())
+
         mean: NDArray[np.float64] = np.sum(majorities, axis=0) / len(majorities)
-        suspects = (device for row, device in enumerate(received.devices) if row not in trusted)
-        return DecodingResult(mean, tuple(suspects), {"largest": np.array(largest)})
+        suspects = tuple(
+            device for row, device in enumerate(received.devices) if row not in agreeing_rows
+        )
+        return DecodingResult(mean, suspects, state={"largest": np.array(largest)})
 
     def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
         return received.vectors
 
 
-def _vote(
-    vectors: NDArray[np.float64], max_byzantine: int, bound: float
-) -> tuple[NDArray[np.float64], NDArray[np.bool_]] | None:
-    """Return a group's majority vector and a mask of the agreeing rows; None if there is none.
+class _GroupVote(NamedTuple):
+    majority: NDArray[np.float64]  # shape (Q,)
+    agrees: NDArray[np.bool_]  # for each vector of the group
+
+
+def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _GroupVote | None:
+    """Find a group's majority vector; None if there is none, or if it is not unique.
 
     `bound` is τ, the largest difference between two honest vectors in any coordinate.
     """
@@ -121,19 +132,23 @@ def _vote(
     def distances(vector: NDArray[np.float64]) -> NDArray[np.float64]:
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
-    sent = [vector.tobytes() for vector in vectors]
     # Prefer identical vectors: an honest device sent these bits, so attackers have no effect.
-    supported = [sent.index(bits) for bits, votes in Counter(sent).items() if votes > max_byzantine]
+    contents = [vector.tobytes() for vector in vectors]
+    copies = Counter(contents)
+    supported = [contents.index(bits) for bits, count in copies.items() if count > max_byzantine]
     if not supported:
         votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]
         supported = [row for row, count in enumerate(votes) if count > max_byzantine]
     if not supported:
         return None
-    first = vectors[supported[0]]
-    majority = first if len(supported) == 1 else np.median(vectors[supported], axis=0)
+
+    is_unique = len(supported) == 1
+    majority = vectors[supported[0]] if is_unique else np.median(vectors[supported], axis=0)
     # A vector with enough votes is within τ of an honest one, and so within 2τ of all honest ones.
     agrees = distances(majority) <= 2 * bound
-    return (majority, agrees) if agrees[supported].all() else None
+    if not agrees[supported].all():
+        return None
+    return _GroupVote(majority, agrees)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +186,7 @@ class DracoCyclic(Draco):
     def check(self, devices: int) -> None:
         hint = "there are only as many data subsets as devices"
         require(self.load <= devices, "load", self.load, f"must be at most {devices}", hint)
-        if self.values == "real" and (devices - self.load) % 2:
+        if self.values == "real" and (devices - self.load) % 2 == 1:
             raise ConfigError(
                 f'values = "real" requires that the number of devices ({devices}) minus the load '
                 f'is even; set load = {self.load + 1} or values = "complex"',
@@ -193,57 +208,74 @@ class DracoCyclic(Draco):
         weights = reed_solomon_code(devices, self.load).weights
         parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
         coded = np.empty((len(rows), len(parts), dimension))
-        count = max(1, _MAX_COPIED // dimension)
-        for start in range(0, len(rows), count):
-            block = rows[start : start + count]
-            sums = np.zeros((len(parts), len(block), dimension))  # summing in `coded` is 2× slower
+
+        batch_size = max(1, _MAX_COPIED // dimension)
+        for start in range(0, len(rows), batch_size):
+            batch = rows[start : start + batch_size]
+            sums = np.zeros((len(parts), len(batch), dimension))  # summing in `coded` is 2× slower
             # A matrix product could round a row differently depending on the number of rows.
-            for column, members in enumerate(block.T):
+            for t, members in enumerate(batch.T):
                 selected = gradients.take(members, axis=0)
                 for total, part in zip(sums, parts, strict=True):
-                    np.add(total, part[column] * selected, out=total)
-            coded[start : start + count] = sums.swapaxes(0, 1)
+                    np.add(total, part[t] * selected, out=total)
+            coded[start : start + batch_size] = sums.swapaxes(0, 1)
         return coded.reshape(len(rows), -1)
 
     def decode(self, received: ReceivedVectors) -> DecodingResult:
+        """Locate the erroneous vectors, and decode the mean without them.
+
+        The state holds this round's `suspects`, the `largest` typical norm of the run so far, and
+        whether the fit was `inexact`, which means that it needed the rounding bound.
+        """
         code = reed_solomon_code(received.device_count, self.load)
         missing = np.setdiff1d(np.arange(code.n), received.tasks)
         with np.errstate(over="ignore", invalid="ignore"):
-            rows = scale_rows(code, self._rows(received), missing, self.tolerance)
-        failed = DecodingResult(None, (), received.state)
-        if rows is None:
+            strict = scale_rows(code, self._rows(received), missing, self.tolerance)
+        failed = DecodingResult(mean=None, suspects=(), state=received.state)
+        if strict is None:
             return failed
-        devices = np.array(received.devices, np.int64)
-        suspected = np.isin(devices, received.state.get("suspects", ()))
-        largest = max(rows.size, float(received.state.get("largest", 0.0)))
-        rounded = rows.with_tolerance(received.rounding, largest)
+
+        largest = max(strict.size, float(received.state.get("largest", 0.0)))
+        lenient = strict.with_tolerance(received.rounding, largest)
         # A failed search is slow, so skip the strict attempt while hosts round differently.
-        skips_strict = rounded is rows or received.state.get("inexact")
-        fit = None
-        attempts = [rounded] if skips_strict else [rows, rounded]
-        with suppress(np.linalg.LinAlgError):  # a singular matrix or no convergence; never observed
-            fit = decode(attempts, received.tasks[suspected], received.rng)
+        skips_strict = lenient is strict or received.state.get("inexact")
+        attempts = [lenient] if skips_strict else [strict, lenient]
+
+        devices = np.array(received.devices, np.int64)
+        was_suspect = np.isin(devices, received.state.get("suspects", ()))
+        try:
+            fit = decode(attempts, received.tasks[was_suspect], received.rng)
+        except np.linalg.LinAlgError:  # a singular matrix or no convergence; never observed
+            return failed
         if fit is None:
             return failed
+
         is_wrong = np.zeros(code.n, bool)
         is_wrong[fit.excluded] = True
-        is_wrong[rounded.explained_by_rounding(fit)] = False
+        is_wrong[lenient.explained_by_rounding(fit)] = False
         suspects = devices[is_wrong[received.tasks]]
-        mean = np.asarray(fit.mean.real * rows.scale, np.float64)
-        inexact = np.array(fit.distance > rows.max_distance)
-        state = {"suspects": suspects, "largest": np.array(largest), "inexact": inexact}
+
+        mean = np.asarray(fit.mean.real * strict.scale, np.float64)
+        state = {
+            "suspects": suspects,
+            "largest": np.array(largest),
+            "inexact": np.array(fit.distance > strict.max_distance),
+        }
         return DecodingResult(mean, tuple(suspects.tolist()), state)
 
     def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
         # The real parts are unbiased, because the real parts of the weights sum to 1.
-        width = received.vectors.shape[1]
-        return received.vectors[:, : width if self.values == "real" else width // 2]
+        if self.values == "real":
+            return received.vectors
+        dimension = received.vectors.shape[1] // 2
+        return received.vectors[:, :dimension]
 
     def _rows(self, received: ReceivedVectors) -> ComplexArray:
         """The received vectors in the order of the code's rows; missing ones are zero."""
         real = self.unbiased_estimates(received)
-        rows = np.zeros((received.device_count, real.shape[1]), np.complex128)
+        dimension = real.shape[1]
+        rows = np.zeros((received.device_count, dimension), np.complex128)
         rows.real[received.tasks] = real
         if self.values == "complex":
-            rows.imag[received.tasks] = received.vectors[:, real.shape[1] :]
+            rows.imag[received.tasks] = received.vectors[:, dimension:]
         return rows

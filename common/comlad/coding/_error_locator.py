@@ -40,8 +40,8 @@ class ErrorLocator:
         self, erased: RowIndices, max_errors: int, restarts: int = _RESTARTS
     ) -> Iterator[RowIndices]:
         """Yield the `erased` rows together with 1 to `max_errors` more, smallest sets first."""
-        tried = set[bytes]()
-        order = erased[:0]
+        tried: set[bytes] = set()
+        order = np.empty(0, np.intp)  # a restart uses the order of the last guess
         for size, order in self._guesses(erased, max_errors):
             guess = order[:size]
             for _ in range(_REFINEMENTS):
@@ -56,19 +56,24 @@ class ErrorLocator:
                 deviations = fit.deviations(self.rows)
                 deviations[erased] = -1
                 guess = _largest(deviations, size)
-        if restarts and max_errors > 1:
+
+        if restarts > 0 and max_errors > 1:
             # The top-ranked rows are the most reliable, and erasing them exposes the others.
-            half = order[: (max_errors + 1) // 2]
-            erased = np.union1d(erased, half)
-            yield from self.candidates(erased, max_errors - len(half), restarts - 1)
+            top_half = order[: (max_errors + 1) // 2]
+            yield from self.candidates(
+                erased=np.union1d(erased, top_half),
+                max_errors=max_errors - len(top_half),
+                restarts=restarts - 1,
+            )
 
     def _guesses(self, erased: RowIndices, max_errors: int) -> Iterator[tuple[int, RowIndices]]:
         """Yield possible numbers of errors, each with the rows by decreasing likelihood."""
         orders = []
         for rank, scores in self._rankings(erased, max_errors):
-            orders.append(_largest(-scores, max_errors))
+            order = _largest(-scores, max_errors)
+            orders.append(order)
             if rank <= max_errors:
-                yield rank, orders[-1]
+                yield rank, order
         for order in orders:
             yield max_errors, order
 
@@ -79,33 +84,45 @@ class ErrorLocator:
         rows = self.rows.copy()
         rows[erased] = 0
         syndrome = self.code.checks @ rows
-        for ratio in self.code.error_signatures(2)[1, erased]:
+        erased_ratios = self.code.error_signatures(length=2)[1, erased]
+        for ratio in erased_ratios:
             # Removes the sequence of an erased row; the others keep their ratios.
             syndrome = syndrome[1:] - ratio * syndrome[:-1]
-        length = len(syndrome)
+
         # Long windows (MUSIC) separate close rows best but need as many independent columns as
         # errors; short ones (smoothed MUSIC, down to Prony's method) need fewer columns.
-        lengths = {length, (length + max_errors + 1) // 2, max_errors + 1}
-        for window in sorted(lengths, reverse=True):
-            yield from self._music(_hankel(syndrome, window, self.rng), erased, max_errors)
+        longest = len(syndrome)
+        shortest = max_errors + 1
+        for length in sorted({longest, (longest + shortest) // 2, shortest}, reverse=True):
+            windows = _hankel(syndrome, length, self.rng)
+            yield from self._music(windows, erased, max_errors)
+
         for _ in range(_COMBINATIONS):
-            combination = syndrome @ self.rng.normal(1, 1, (syndrome.shape[1], 1))
-            windows = _hankel(combination, max_errors + 1, self.rng)
+            coefficients = self.rng.normal(loc=1, scale=1, size=(syndrome.shape[1], 1))
+            windows = _hankel(syndrome @ coefficients, shortest, self.rng)
             yield from self._music(windows, erased, max_errors)
 
     def _music(
         self, windows: ComplexArray, erased: RowIndices, max_errors: int
     ) -> Iterator[tuple[int, NDArray[np.float64]]]:
+        """Yield possible ranks of the signal, each with every row's norm in the noise subspace."""
         try:
-            left, values, _ = np.linalg.svd(windows, full_matrices=True)
+            left, singular_values, _ = np.linalg.svd(windows, full_matrices=True)
         except np.linalg.LinAlgError:  # LAPACK's fast algorithm occasionally fails to converge
             squares, left = np.linalg.eigh(windows @ windows.conj().T)
             left = left[:, ::-1]
-            values = np.sqrt(np.maximum(squares[::-1], 0))
+            singular_values = np.sqrt(np.maximum(squares[::-1], 0))
+
+        max_rank = len(windows) - 1  # leaves one dimension for the noise
+        ranks = {min(max_errors, max_rank)}
+        for threshold in _NOISE:
+            rank = int(np.count_nonzero(singular_values > threshold * singular_values[0]))
+            ranks.add(min(rank, max_rank))
+
         signatures = self.code.error_signatures(len(windows))
-        ranks = {max_errors, *(int(np.count_nonzero(values > part * values[0])) for part in _NOISE)}
-        for rank in sorted({min(rank, len(windows) - 1) for rank in ranks}):
-            scores = np.linalg.norm(left[:, rank:].conj().T @ signatures, axis=0)
+        for rank in sorted(ranks):
+            noise_basis = left[:, rank:]
+            scores = np.linalg.norm(noise_basis.conj().T @ signatures, axis=0)
             scores[erased] = np.inf
             yield rank, scores
 

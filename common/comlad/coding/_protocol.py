@@ -43,8 +43,8 @@ class Coding(Protocol):
         Args:
             gradients: The gradients of P subsets, float64 or float32, shape (P, Q).
             rows: Each task's rows of `gradients`, in the order of `subsets`; shape (M, d).
-            tasks: Shape (M,).
-            devices: N.
+            tasks: The index of each task, shape (M,).
+            devices: N, the number of devices in the run.
         """
 
 
@@ -57,6 +57,7 @@ class ReceivedVectors:
         devices: The IDs of the n devices, ascending.
         tasks: Their tasks, shape (n,).
         device_count: N; the vectors of the other N − n devices are missing or rejected.
+        rng: The random generator of this round, for the decoder's search.
         state: The decoder's state after the previous round; initially empty.
         rounding: A bound on the rounding differences between honest hosts, relative to the largest
             honest vector of the run; see `comlad.problems.rounding_bound`.
@@ -88,8 +89,8 @@ class DecodingResult:
 
 def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:
     """The dtype of coded vectors: the gradients' `dtype`, or float64 if decoding is linear."""
-    exact = isinstance(coding, DecodableCoding) and coding.requires == "linearity"
-    return np.dtype(np.float64) if exact else dtype
+    is_linear = isinstance(coding, DecodableCoding) and coding.requires == "linearity"
+    return np.dtype(np.float64) if is_linear else dtype
 
 
 @runtime_checkable

@@ -31,6 +31,7 @@ class ReedSolomonCode:
 
     @property
     def parities(self) -> int:
+        """The number of parity checks, load − 1."""
         return len(self.checks)
 
     def error_signatures(self, length: int) -> ComplexArray:
@@ -39,15 +40,21 @@ class ReedSolomonCode:
 
     def fit(self, rows: ComplexArray, excluded: RowIndices) -> "CodewordFit":
         """Fit a codeword to the rows, shape (n, Q); fewer than `parities` may be excluded."""
-        if len(excluded):
+        if len(excluded) > 0:
             rows = rows.copy()
             rows[excluded] = 0
+
         # Solve only for the excluded rows, which is a smaller and equally well-conditioned system.
         syndrome = self.checks @ rows
         basis, triangle = _factorize(self, tuple(excluded.tolist()))
         projected = basis.conj().T @ syndrome
-        residual = syndrome - basis @ projected
-        return CodewordFit(self, excluded, rows, residual, -np.linalg.solve(triangle, projected))
+        return CodewordFit(
+            code=self,
+            excluded=excluded,
+            rows=rows,
+            residual=syndrome - basis @ projected,
+            interpolated=-np.linalg.solve(triangle, projected),
+        )
 
     def noise_gains(self, excluded: RowIndices) -> NDArray[np.float64]:
         """The noise gain from the included rows to each excluded one of a fit."""
@@ -56,7 +63,8 @@ class ReedSolomonCode:
 
     def mean_noise_gain(self, excluded: RowIndices) -> float:
         """The noise gain from the included rows to the mean; 1/√n if none is excluded."""
-        weights = 1 + _interpolation(self, tuple(excluded.tolist())).sum(axis=0)
+        interpolation = _interpolation(self, tuple(excluded.tolist()))
+        weights = 1 + interpolation.sum(axis=0)  # directly, and through the interpolated rows
         weights[excluded] = 0
         return float(np.linalg.norm(weights)) / self.n
 
@@ -92,15 +100,20 @@ class CodewordFit:
 def reed_solomon_code(n: int, load: int) -> ReedSolomonCode:
     """The code for n devices with `load` subsets each, 1 <= load <= n."""
     # The gradients use the frequencies from −⌊(m−1)/2⌋ to ⌊m/2⌋, and the checks use the rest.
-    frequencies = (n - load + 1) // 2 + 1 + np.arange(load - 1)
+    m = n - load + 1
+    frequencies = m // 2 + 1 + np.arange(load - 1)
     checks = _roots_of_unity(n, -np.outer(frequencies, np.arange(n))) / np.sqrt(n)
     weights = _weights(n, load)
-    weights.flags.writeable = checks.flags.writeable = False
+
+    # The code is cached, so all callers share these arrays.
+    weights.flags.writeable = False
+    checks.flags.writeable = False
     return ReedSolomonCode(n, weights, checks)
 
 
 @lru_cache(maxsize=1)  # a decoder asks for the same rows several times in a round
 def _factorize(code: ReedSolomonCode, excluded: tuple[int, ...]) -> tuple[ComplexArray, ...]:
+    """The QR factorization of the parity checks' columns for the excluded rows."""
     return np.linalg.qr(code.checks[:, excluded])
 
 
@@ -114,18 +127,21 @@ def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexA
 
 
 def _weights(n: int, load: int) -> ComplexArray:
+    """The weights c of `ReedSolomonCode`, shape (load,)."""
     # The weights are the coefficients of the polynomial with roots exp(2πi·u/n) at load − 1
     # adjacent u. By the q-binomial theorem, their moduli are products of sines, which are
     # accurate. A linear solve is not: its condition number is 10^17 for n = 100 and load = 41.
     # Multiplying from the middle outward avoids overflow.
     middle = (load - 1) // 2
     t = np.arange(middle, load - 1)
-    falling = np.cumprod(np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n))
+    ratios = np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n)
+    falling = np.cumprod(ratios)
     moduli = np.ones(load)
     moduli[middle + 1 :] = falling
     moduli[: len(falling)] = falling[::-1]
+
     weights: ComplexArray = moduli.astype(np.complex128)
-    if (n - load) % 2:  # with an even m, frequency zero is off-center
+    if (n - load) % 2 == 1:  # with an even m, frequency zero is off-center
         weights *= np.exp(-1j * np.pi / n * (np.arange(load) - (load - 1) / 2))
     weights /= weights.real.sum()
     return weights
@@ -134,8 +150,9 @@ def _weights(n: int, load: int) -> ComplexArray:
 def _roots_of_unity(n: int, powers: NDArray[np.intp]) -> ComplexArray:
     """exp(2πi/n) to the given powers, accurate to machine precision."""
     # Reduce the angles to ±45°, where sine and cosine are most accurate.
-    quarters = np.arange(n) * 4
-    turns = (quarters + n // 2) // n
-    angles = np.pi / 2 / n * (quarters - turns * n)
-    roots = (np.cos(angles) + 1j * np.sin(angles)) * np.array([1, 1j, -1, -1j])[turns % 4]
+    quarters = np.arange(n) * 4  # each angle, in units of 1/n of a quarter turn
+    quarter_turns = (quarters + n // 2) // n  # rounded to the nearest
+    angles = np.pi / 2 / n * (quarters - quarter_turns * n)
+    rotations = np.array([1, 1j, -1, -1j])[quarter_turns % 4]
+    roots = (np.cos(angles) + 1j * np.sin(angles)) * rotations
     return np.asarray(roots[powers % n])
