@@ -1,4 +1,8 @@
-"""Gradient estimators: what a device compresses, and how the server reconstructs its gradient."""
+"""Gradient estimators: the vector that a device compresses, and how the server reconstructs it.
+
+Estimators add momentum, error feedback or variance reduction around a compressor. Read `Estimator`
+in `_protocol.py` first: it describes one round on the device and on the server.
+"""
 
 from comlad.config import Registry
 from comlad.estimators._error_feedback import (
@@ -37,15 +41,9 @@ __all__ = [
     "ESTIMATE",
     "ESTIMATORS",
     "LAST_MODEL",
-    "ByzDashaPage",
-    "ByzDm21",
-    "ByzVrDm21",
     "ByzVrMarina",
     "CompressionBounds",
-    "Diana",
     "Ef14",
-    "Ef21",
-    "Ef21Sgdm",
     "Estimator",
     "LocalGradient",
     "Plain",
@@ -54,7 +52,6 @@ __all__ = [
     "StateSize",
     "StateVectors",
     "Vector",
-    "WorkerMomentum",
     "aggregates_messages",
     "fingerprint",
     "keeps_own_model",

@@ -17,7 +17,8 @@ from comlad.estimators._protocol import (
     Vector,
 )
 
-_FIRST, _SECOND = "momentum", "second_momentum"  # v_i, u_i
+_FIRST_MOMENTUM = "momentum"  # v_i
+_SECOND_MOMENTUM = "second_momentum"  # u_i
 _ERROR = "error"  # e_i
 
 
@@ -59,7 +60,9 @@ class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
 
     def _eta_after(self, elapsed: int) -> float:
         """The weight of a new vector that stands for several rounds."""
-        return self.eta if elapsed == 1 else 1 - (1 - self.eta) ** elapsed  # 1 − (1 − η) rounds
+        if elapsed == 1:
+            return self.eta  # the general formula would add a rounding error
+        return 1 - (1 - self.eta) ** elapsed
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +100,11 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
     """
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=2)
-    _recovered = ESTIMATE, _FIRST
+    _recovered = (ESTIMATE, _FIRST_MOMENTUM)
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        v = self._average(local.gradient, state, _FIRST, local.elapsed)
-        return v, {**state, _FIRST: v}
+        v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
+        return v, {**state, _FIRST_MOMENTUM: v}
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,12 +127,12 @@ class ByzDm21(ErrorFeedbackMomentum):
     """
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=3)
-    _recovered = ESTIMATE, _FIRST, _SECOND
+    _recovered = (ESTIMATE, _FIRST_MOMENTUM, _SECOND_MOMENTUM)
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        v = self._average(local.gradient, state, _FIRST, local.elapsed)
-        u = self._average(v, state, _SECOND, local.elapsed)
-        return u, {**state, _FIRST: v, _SECOND: u}
+        v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
+        u = self._average(v, state, _SECOND_MOMENTUM, local.elapsed)
+        return u, {**state, _FIRST_MOMENTUM: v, _SECOND_MOMENTUM: u}
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,12 +155,12 @@ class ByzVrDm21(ByzDm21):
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         if local.at_last_model is None:
-            v = self._average(local.gradient, state, _FIRST, local.elapsed)
+            v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
         else:
-            decay = 1 - self._eta_after(local.elapsed)
-            v = local.gradient + decay * (state[_FIRST] - local.at_last_model)
-        u = self._average(v, state, _SECOND, local.elapsed)
-        return u, {**state, _FIRST: v, _SECOND: u, LAST_MODEL: local.model}
+            eta = self._eta_after(local.elapsed)
+            v = local.gradient + (1 - eta) * (state[_FIRST_MOMENTUM] - local.at_last_model)
+        u = self._average(v, state, _SECOND_MOMENTUM, local.elapsed)
+        return u, {**state, _FIRST_MOMENTUM: v, _SECOND_MOMENTUM: u, LAST_MODEL: local.model}
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,16 +199,20 @@ class Ef14(Estimator, Validated):
         return self
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        return (target if self.into == "model" else target + self._carried_over(state)), state
+        if self.into == "model":  # `start_model` has already added the error
+            return target, state
+        return target + self._carried_over(state), state
 
     def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
         return {_ERROR: residual - decoded}
 
     def start_model(self, model: Vector, state: StateVectors) -> Vector:
-        return model - self._carried_over(state) if self.into == "model" else model.copy()
+        if self.into == "model":
+            return model - self._carried_over(state)
+        return model.copy()
 
     def _carried_over(self, state: StateVectors) -> Vector | float:
-        """β e_i."""
+        """β e_i, the part of the last error that is added in this round."""
         error = state.get(_ERROR, 0.0)
         return error if self.decay == 1 else self.decay * error
 

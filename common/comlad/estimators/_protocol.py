@@ -16,13 +16,17 @@ Vector = NDArray[Any]
 StateVectors = Mapping[str, Vector]
 # The name, in a device's state, of the model at which its last accepted reply was computed.
 LAST_MODEL = "model"
-ESTIMATE = "estimate"  # g_i
+# The name of g_i, the server's estimate of a device's gradient.
+ESTIMATE = "estimate"
 # "cold" starts the state at zero, and "warm" at a first vector that is sent uncompressed.
 Start = Literal["cold", "warm"]
 
 
 class StateSize(NamedTuple):
-    """The most vectors that the server and a device keep for it, including `LAST_MODEL`."""
+    """The maximum number of state vectors per device, on the server and on the device itself.
+
+    `LAST_MODEL` counts as a vector.
+    """
 
     server: int = 0
     device: int = 0
@@ -73,7 +77,7 @@ class CompressionBounds:
         if self.known and self.delta is None:
             problem = f"{method} requires a variance bound δ, which {self.compressor} lacks"
             raise compressor_conflict(f"{problem}; {advice}")
-        return self.delta or 0.0
+        return 0.0 if self.delta is None else self.delta
 
     def require_fraction(self) -> float:
         """b/m, which determines the default `probability`; raises ConfigError if it is unknown."""
@@ -111,7 +115,7 @@ class LocalGradient:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ServerContext:
-    """The facts about a round that the server's half of an estimator may use.
+    """The inputs of `Estimator.reconstruct` that are the same for all devices in a round.
 
     Args:
         full_round: True if devices use all their samples in this round.
@@ -156,11 +160,20 @@ class Estimator:
         return 0.0
 
     def resolved(self, bounds: CompressionBounds) -> Self:
-        """Derive unset parameters from the bounds; raises ConfigError for an unfit compressor."""
+        """Derive unset parameters from the compressor's bounds, once before the run.
+
+        Raises:
+            ConfigError: The estimator cannot be combined with this compressor.
+        """
         return self
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
-        """Return True to skip compression; `first` is true until a device's reply is accepted."""
+        """Return True if a device sends its vector uncompressed.
+
+        Args:
+            full_round: True if devices use all their samples in this round.
+            first: True if the server has not yet accepted a reply from the device.
+        """
         return False
 
     def start_model(self, model: Vector, state: StateVectors) -> Vector:
@@ -197,7 +210,8 @@ class Estimator:
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
         """Rebuild a device's lost state from the server's state for it, and x_t as it was received.
 
-        Raises KeyError if a vector is missing from the server's state.
+        Raises:
+            KeyError: A vector is missing from the server's state.
         """
         return {name: server_state[name] for name in self.replicated}
 
@@ -223,7 +237,9 @@ class ReplicatedEstimator(Estimator):
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
         state = dict.fromkeys(self._recovered, server_state[ESTIMATE])
-        return state | {LAST_MODEL: model} if self.uses_last_model else state
+        if self.uses_last_model:
+            state[LAST_MODEL] = model
+        return state
 
 
 def learns_from_messages(estimator: Estimator) -> bool:
@@ -238,13 +254,14 @@ def aggregates_messages(estimator: Estimator) -> bool:
 
 def sends_gradients(estimator: Estimator) -> bool:
     """Return True if devices send compressed gradients and keep no state."""
+    if estimator.state_size.device > 0:
+        return False
     methods = ("sends_uncompressed", "update", "residual", "commit")
-    return not estimator.state_size.device and all(
-        getattr(type(estimator), name) is getattr(Estimator, name) for name in methods
-    )
+    return all(getattr(type(estimator), name) is getattr(Estimator, name) for name in methods)
 
 
 def compressor_conflict(message: str) -> ConfigError:
+    """The error for a compressor that an estimator cannot use."""
     return ConfigError(message, key="compressor.kind", code="conflict")
 
 

@@ -22,9 +22,9 @@ from comlad.estimators._protocol import (
 )
 
 _MOMENTUM = "momentum"  # m_i
-_SHIFT = "shift"  # h_i
-_GRADIENT = "gradient"  # h_i
-_TARGET = "target"  # h_i of the last message, unless an attack replaced it
+_SHIFT = "shift"  # h_i of DIANA
+_GRADIENT = "gradient"  # h_i of Byz-DASHA-PAGE
+_TARGET = "target"  # the target of its last message: h_i, unless an attack replaced it
 _NEEDS_ERROR_FEEDBACK = (
     'so it needs error feedback; set [estimator] kind = "ef21", or accept the bias with '
     "[estimator] biased = true"
@@ -82,9 +82,11 @@ class WorkerMomentum(Estimator, Validated):
         return self
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        momentum = local.gradient
-        if _MOMENTUM in state or self.start == "cold":
-            momentum = _average(self.momentum**local.elapsed, state.get(_MOMENTUM, 0.0), momentum)
+        if self.start == "warm" and _MOMENTUM not in state:
+            momentum = local.gradient
+        else:
+            beta = self.momentum**local.elapsed
+            momentum = _average(beta, state.get(_MOMENTUM, 0.0), local.gradient)
         return momentum, {_MOMENTUM: momentum}
 
 
@@ -145,7 +147,9 @@ class Diana(Estimator, Validated):
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         delta = bounds.require_delta("diana")
-        return self if self.rate is not None else replace(self, rate=1 / (1 + delta))
+        if self.rate is not None:
+            return self
+        return replace(self, rate=1 / (1 + delta))
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
         return target - state.get(_SHIFT, 0.0), state
@@ -156,7 +160,8 @@ class Diana(Estimator, Validated):
     def reconstruct(
         self, decoded: Vector, state: StateVectors, context: ServerContext
     ) -> tuple[Vector, StateVectors]:
-        return state.get(_SHIFT, 0.0) + decoded, {_SHIFT: self._next_shift(decoded, state)}
+        estimate = state.get(_SHIFT, 0.0) + decoded
+        return estimate, {_SHIFT: self._next_shift(decoded, state)}
 
     def _next_shift(self, decoded: Vector, state: StateVectors) -> Vector:
         assert self.rate is not None  # set by `resolved`
@@ -193,7 +198,8 @@ class ByzVrMarina(Estimator, Validated):
         delta = bounds.require_delta("byz-vr-marina")
         if self.probability is not None:
             return self
-        return replace(self, probability=min(1 / (1 + delta), bounds.require_fraction()))
+        probability = min(1 / (1 + delta), bounds.require_fraction())
+        return replace(self, probability=probability)
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
         return full_round
@@ -239,7 +245,7 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)
     uses_last_model: ClassVar[bool] = True
-    _recovered = ESTIMATE, _GRADIENT, _TARGET
+    _recovered = (ESTIMATE, _GRADIENT, _TARGET)
 
     @property
     def full_round_probability(self) -> float:
@@ -263,8 +269,9 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
         assert self.eta is not None  # set by `resolved`
-        last = state.get(_TARGET, 0.0)
-        residual = target - last - self.eta * (state.get(ESTIMATE, 0.0) - last)
+        last_target = state.get(_TARGET, 0.0)
+        estimate = state.get(ESTIMATE, 0.0)
+        residual = target - last_target - self.eta * (estimate - last_target)
         return residual, {**state, _TARGET: target}
 
 
