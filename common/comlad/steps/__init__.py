@@ -1,4 +1,8 @@
-"""Optimizers: the server's steps, and the optimizers of a device's local steps."""
+"""Optimizers: the server's steps, and the optimizers of a device's local steps.
+
+A server step turns the aggregate into the next model. Read `_protocol.py` first for its interface,
+then `_server_optimizers.py` for SGD, Adam and the learning rate schedules.
+"""
 
 from comlad.config import Registry
 from comlad.steps._local_optimizers import Optimizer

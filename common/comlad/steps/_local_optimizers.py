@@ -40,27 +40,36 @@ class Optimizer(Validated, ABC):
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
+        """Read the table [local] optimizer, whose `kind` is "adamw" by default."""
         parameters = dict(table)
-        if (kind := str(parameters.pop("kind", "adamw"))) not in _KINDS:
+        kind = str(parameters.pop("kind", "adamw"))
+        if kind not in _KINDS:
             raise unknown("kind", kind, _KINDS)
         return read_fields(_KINDS[kind], parameters, ["kind"])
 
     def to_table(self) -> dict[str, Any]:
-        (kind,) = (kind for kind, known in _KINDS.items() if type(self) is known)
-        return {"kind": kind, **write_fields(self)}
+        """The table that `from_table` reads."""
+        kind_by_class = {cls: kind for kind, cls in _KINDS.items()}
+        return {"kind": kind_by_class[type(self)], **write_fields(self)}
 
     def step(self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int) -> None:
-        """Take step number `done`, counting from 0; modifies all vectors in place.
+        """Take one step. The model, the gradient and the moments are modified in place.
 
-        `moments` holds one vector for each of the `moment_names`, initially zero.
+        Args:
+            model: The parameters, shape (Q,).
+            gradient: The gradient of the minibatch, shape (Q,).
+            moments: One vector of shape (Q,) for each of the `moment_names`, initially zero.
+            done: The number of steps taken so far.
         """
         if self.clip:
             # Sum by blocks, because one long float32 sum loses precision.
             parts = (gradient[block] for block in blocks(len(gradient)))
-            if (norm := sqrt(sum(float(part @ part) for part in parts))) > self.clip:
+            norm = sqrt(sum(float(part @ part) for part in parts))
+            if norm > self.clip:
                 gradient *= self.clip / norm
-        rate = self.learning_rate * min((done + 1) / max(self.warmup, 1), 1)
-        self._update(model, gradient, moments, done, rate)
+
+        warmup_factor = min((done + 1) / max(self.warmup, 1), 1)
+        self._update(model, gradient, moments, done=done, rate=self.learning_rate * warmup_factor)
 
     def load(self) -> None:
         """Import the optimizer's library before threads are limited; may raise ConfigError."""
@@ -74,7 +83,8 @@ class Optimizer(Validated, ABC):
     @abstractmethod
     def _update(
         self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float
-    ) -> None: ...
+    ) -> None:
+        """Update the model and the moments in place, with the clipped gradient and this rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +102,7 @@ class LocalAdamW(Optimizer):
     beta2: MomentumFactor = 0.999
     epsilon: PositiveFloat = 1e-8
 
-    moment_names = "first_moment", "second_moment"
+    moment_names = ("first_moment", "second_moment")
 
     def load(self) -> None:
         try:
@@ -107,8 +117,12 @@ class LocalAdamW(Optimizer):
         import torch
         from torch.optim.adamw import adamw  # the class would import PyTorch's compiler
 
+        first_moment, second_moment = moments
         adamw(
-            *([torch.from_numpy(vector)] for vector in (model, gradient, *moments)),
+            params=[torch.from_numpy(model)],
+            grads=[torch.from_numpy(gradient)],
+            exp_avgs=[torch.from_numpy(first_moment)],
+            exp_avg_sqs=[torch.from_numpy(second_moment)],
             max_exp_avg_sqs=[],
             state_steps=[torch.tensor(float(done))],
             fused=True,  # one pass without temporaries; the result is independent of thread count
@@ -142,7 +156,9 @@ class LocalSgd(Optimizer):
         for block in blocks(len(model)):
             step = gradient[block] + self.weight_decay * model[block]
             if moments:
-                step = moments[0][block] = self.momentum * moments[0][block] + step
+                velocity = moments[0]
+                step = self.momentum * velocity[block] + step
+                velocity[block] = step
             model[block] -= rate * step
 
 

@@ -23,7 +23,9 @@ ENDED_SCHEDULE = (
     "longer, start a new run with cosine = true, --start-from RUN_DIRECTORY and a different --out"
 )
 _MOMENTUM = "momentum"  # m
-_MEAN, _SQUARES, _COUNT = "mean", "squares", "count"  # m, v, k
+_MEAN = "mean"  # Adam's m
+_SQUARES = "squares"  # Adam's v
+_COUNT = "count"  # Adam's k
 _Milestones = Annotated[tuple[int, ...], lambda x: min(x, default=1) >= 1, "must all be at least 1"]
 
 
@@ -54,22 +56,24 @@ class ScheduledStep(Validated):
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
 
     def resolved(self, rounds: int) -> Self:
+        """Replace `cosine = true` with `rounds`; raises ConfigError if the schedule ends early."""
         if self.cosine is True:
             return replace(self, cosine=rounds)
+
+        ends_early = 0 < self.cosine < rounds
         requirement = f"must be at least rounds ({rounds})"
-        hint = ENDED_SCHEDULE
-        valid = not 0 < self.cosine < rounds
-        require(valid, "cosine", self.cosine, requirement, hint, code="conflict")
+        require(not ends_early, "cosine", self.cosine, requirement, ENDED_SCHEDULE, code="conflict")
         return self
 
     def rate(self, round: int) -> float:
-        """γ_t."""
+        """γ_t, the learning rate in round t after all schedules."""
         rate = self.learning_rate / (1 + self.inverse_time * round)
         for milestone in self.milestones:
             if round >= milestone:
                 rate *= self.factor
         if self.cosine:
-            rate *= (1 + cos(pi * min(round / self.cosine, 1))) / 2
+            progress = min(round / self.cosine, 1)
+            rate *= (1 + cos(pi * progress)) / 2
         if round < self.warmup:
             rate *= (round + 1) / self.warmup
         return rate
@@ -118,15 +122,16 @@ class Sgd(ScheduledStep):
         momentum = self.momentum
         new_model = recycled(len(model), model.dtype) if out is None else out
         new_state = {_MOMENTUM: recycled(len(model), model.dtype)} if momentum else {}
+
         for block in blocks(model.size):
             step = aggregate[block]
             if self.weight_decay:
                 step = step + self.weight_decay * model[block]
             if momentum:
-                last = state[_MOMENTUM][block] if _MOMENTUM in state else 0.0
-                m = np.multiply(momentum, last, out=new_state[_MOMENTUM][block])
+                last_m = state[_MOMENTUM][block] if _MOMENTUM in state else 0.0
+                m = np.multiply(momentum, last_m, out=new_state[_MOMENTUM][block])
                 m += step
-                step = step + momentum * m if self.nesterov else m
+                step = (step + momentum * m) if self.nesterov else m
             np.subtract(model[block], rate * step, out=new_model[block])
         return new_model, new_state
 
@@ -169,11 +174,16 @@ class Adam(ScheduledStep):
         last_mean = state.get(_MEAN, zeros)
         last_squares = state.get(_SQUARES, zeros)
         count = state.get(_COUNT, np.zeros(1)) + 1  # unlike t, k does not count skipped rounds
+
         # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), which is cheaper per coordinate.
-        root = sqrt(1 - self.beta2 ** float(count[0]))
-        scale = rate * root / (1 - self.beta1 ** float(count[0]))
-        epsilon = self.epsilon * root
-        mean, squares = (recycled(len(model), model.dtype) for _ in range(2))
+        k = float(count[0])
+        mean_correction = 1 - self.beta1**k
+        root_correction = sqrt(1 - self.beta2**k)
+        scale = rate * root_correction / mean_correction
+        epsilon = self.epsilon * root_correction
+
+        mean = recycled(len(model), model.dtype)
+        squares = recycled(len(model), model.dtype)
         new_model = recycled(len(model), model.dtype) if out is None else out
         for block in blocks(model.size):
             gradient = aggregate[block]
