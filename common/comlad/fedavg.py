@@ -31,10 +31,15 @@ from comlad.tensors import BUFFERS, is_buffer, total_size, views
 
 __all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
 
-_FLOATS, _INTEGERS = "f", "iub"  # numpy dtype kinds
+# The supported numpy dtype kinds.
+_FLOATS = "f"
+_INTEGERS = "iub"
+_MAX_QUOTED_LENGTH = 200
 
 Arrays = Mapping[str, NDArray[Any]]
 Metrics = Mapping[str, int | float | list[int] | list[float]]
+# The name of a metric, and its length if it is a list.
+_Signature = tuple[str, int | None]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,6 +54,13 @@ class GlobalModel:
     """The arrays of the global model: Q parameters, and buffers.
 
     The aggregator sees only the parameters; see `is_buffer` and `aggregate_buffers`.
+
+    Args:
+        arrays: The model's arrays by name. They are not copied and not modified.
+        buffers: A regular expression that matches part of each buffer's name.
+
+    Raises:
+        ConfigError: An array is not numeric, or the model has no parameters.
     """
 
     def __init__(self, arrays: Arrays, buffers: str = BUFFERS) -> None:
@@ -57,7 +69,12 @@ class GlobalModel:
             if array.dtype.kind not in _FLOATS + _INTEGERS:
                 message = f"array {name!r} must contain floats or integers, but is {array.dtype}"
                 raise ConfigError(message, code="wrong-type")
-        self._parameters = {k: x.shape for k, x in arrays.items() if not is_buffer(k, x, buffers)}
+
+        self._parameters = {
+            name: array.shape
+            for name, array in arrays.items()
+            if not is_buffer(name, array, buffers)
+        }
         if not total_size(self._parameters):
             raise ConfigError("the model has only buffers and no parameters", code="missing")
         widest = max(arrays[name].itemsize for name in self._parameters)
@@ -67,25 +84,31 @@ class GlobalModel:
     def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
         """Validate the arrays of a reply, which are a model or its difference from the global one.
 
-        Raises MessageError unless they are finite and match the global names, shapes and dtypes.
+        Raises:
+            MessageError: An array is not finite, or the names, shapes or dtypes do not match those
+                of the global model.
         """
         if missing := self._arrays.keys() - arrays.keys():
             raise MessageError(f"array {min(missing)!r} is missing", code="missing")
         if unknown := arrays.keys() - self._arrays.keys():
             name = quoted(min(unknown))
             raise MessageError(f"array {name} is not in the global model", code="unknown-name")
+
         update = np.empty(total_size(self._parameters), self._dtype)
-        buffers = {}
         parts = dict(views(self._parameters, update))
+        buffers = {}
         for name, current in self._arrays.items():
-            _check_like(name, sent := arrays[name], current)
-            if (values := parts.get(name)) is not None:
+            sent = arrays[name]
+            _check_like(name, sent, current)
+            if name in parts:
+                values = parts[name]  # a view of `update`
                 values[...] = sent
                 if not are_differences:
                     values -= current
             else:
                 values = current + sent if are_differences else sent
-                values = buffers[name] = values.astype(current.dtype)
+                values = values.astype(current.dtype)
+                buffers[name] = values
             if not np.isfinite(values).all():
                 raise MessageError(f"array {name!r} contains infinity or NaN", code="not-finite")
         return Trained(update, buffers)
@@ -96,7 +119,13 @@ class GlobalModel:
     ) -> Arrays:
         """Apply the aggregated update, and take the weighted median of the replies' buffers.
 
-        Raises RoundError if the result is not finite.
+        Args:
+            update: The aggregate of the parameter updates, shape (Q,).
+            buffers: The buffers of each of the n replies.
+            weights: The weight of each reply, shape (n,).
+
+        Raises:
+            RoundError: The result is not finite.
         """
         parts = dict(views(self._parameters, update))
         arrays = {}
@@ -104,7 +133,8 @@ class GlobalModel:
             if name in parts:
                 new = current.ravel() + parts[name].ravel()
             else:
-                new = aggregate_buffers(np.stack([each[name].ravel() for each in buffers]), weights)
+                rows = np.stack([reply[name].ravel() for reply in buffers])
+                new = aggregate_buffers(rows, weights)
             arrays[name] = new.reshape(current.shape).astype(current.dtype)
             if not np.isfinite(arrays[name]).all():
                 raise RoundError(f"array {name!r} would not be finite", code="not-finite")
@@ -118,8 +148,21 @@ class RobustAveraging(Validated):
     Call `start`, then `accept` or `reject` for each reply, then `next_model` and `average_metrics`.
     With weights, call `record_sample_count` before `accept`. Replies may arrive in any order.
 
-    `noun` is the framework's word for a client, and `certified` is the argument `samples` of
-    `comlad.flower.RobustStrategy`, which also describes the other arguments and their errors.
+    Args:
+        aggregation: The aggregator and its pre-aggregators.
+        f: The number or fraction of a round's clients that may be Byzantine. With weights, a
+            fraction refers to the samples.
+        warn: The function that logs a warning.
+        noun: The framework's word for a client, for messages.
+        is_weighted: True if clients are weighted by their sample counts.
+        certified: Certified sample counts by client, which users pass as `samples`. They limit each
+            client's weight, and unlisted clients are rejected.
+        cap: The maximum fraction of the weight for one client.
+        quorum: The minimum number of accepted replies (default: a majority of the sampled clients).
+        rng: A generator or a seed for randomized aggregators (default: unseeded).
+
+    Raises:
+        ConfigError: An argument is invalid, or the aggregation does not support the weights.
     """
 
     aggregation: Aggregation
@@ -135,19 +178,22 @@ class RobustAveraging(Validated):
     def __post_init__(self) -> None:
         check_tolerance("f", self.f)
         Validated.__post_init__(self)
-        certified = self.certified
-        for key, value in (("samples", certified), ("cap", self.cap)):
+        for key, value in (("samples", self.certified), ("cap", self.cap)):
             if value is not None and not self.is_weighted:
                 raise ConfigError(f"{key} requires sample weights", key=key, code="conflict")
-        for client, count in (certified or {}).items():
+
+        self._certified: dict[Any, int] = {}
+        for client, count in (self.certified or {}).items():
             hint = f"check the entry for {client!r}"
             require(is_sample_count(count), "samples", count, f"must be {SAMPLE_COUNT}", hint)
-        self._certified = {client: int(count) for client, count in (certified or {}).items()}
+            self._certified[client] = int(count)
+
         self._rng = np.random.default_rng(self.rng)
         self._reported: dict[Any, int] = {}  # the first count that each client reported
         self._warnings: list[str] = []  # the previous round's warnings about weights
         self._previous: NDArray[np.float64] | None = None  # the previous aggregate
         self.start(())
+
         if self.is_weighted:
             self.aggregation.check_weighted()
             self._weighting().check(self.aggregation, "f")
@@ -162,23 +208,25 @@ class RobustAveraging(Validated):
     def record_sample_count(self, client: Any, count: Any, key: str) -> None:
         """Record the sample count that a client reports under `key`; only its first count is used.
 
-        Raises MessageError if the client is not certified, or the count is missing or invalid.
+        Raises:
+            MessageError: The client is not certified, or the count is missing or invalid.
         """
         if self._certified and client not in self._certified:
             raise MessageError(f"the {self.noun} is not listed in `samples`", code="unexpected")
         if count is None:
             raise MessageError(f"{key}, the number of samples, is missing", key=key, code="missing")
         if not is_sample_count(count):
-            found = reprlib.repr(count)
-            raise MessageError(f"{key} must be {SAMPLE_COUNT}, but is {found}", key=key)
+            message = f"{key} must be {SAMPLE_COUNT}, but is {reprlib.repr(count)}"
+            raise MessageError(message, key=key)
         self._reported.setdefault(client, int(count))
 
     def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
         """Keep a validated reply, unless the client has already replied."""
-        if client not in self.accepted and client not in self._rejected:
-            self.accepted[client] = metrics
-            if trained is not None:
-                self._trained[client] = trained
+        if client in self.accepted or client in self._rejected:
+            return
+        self.accepted[client] = metrics
+        if trained is not None:
+            self._trained[client] = trained
 
     def reject(self, client: Any, reason: MessageError) -> None:
         """Warn about a malformed reply, and count its client as Byzantine."""
@@ -196,55 +244,77 @@ class RobustAveraging(Validated):
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
         """Each client's metrics and weight, limited to the metrics of all honest clients."""
-        if sum(self._weighting().weights[client] for client in self.accepted) >= 2**63:
+        all_weights = self._weighting().weights
+        if sum(all_weights[client] for client in self.accepted) >= 2**63:  # would overflow int64
             return []
+
         weights, f = self._weights()
         reports = [self.accepted[client] for client in sorted(self.accepted)]
-        return [(each, int(weights[i])) for i, each in common_metrics(reports, weights, f).items()]
+        complete = common_metrics(reports, weights, f)
+        return [(metrics, int(weights[index])) for index, metrics in complete.items()]
 
     def average_metrics(self) -> dict[str, float | list[float]] | None:
         """The trimmed mean of each common metric; None if there are no reports."""
-        if not (common := self.common_metrics()):
+        common = self.common_metrics()
+        if not common:
             return None
-        (reports, kept), (weights, f) = zip(*common, strict=True), self._weights()
-        left_out = int(weights.sum()) - sum(kept)
-        return trimmed_averages(reports, np.array(kept), max(f - left_out, 0))
+        reports = [metrics for metrics, _ in common]
+        report_weights = [weight for _, weight in common]
+
+        # A client that lacks a common metric is Byzantine, so its weight counts toward f.
+        weights, f = self._weights()
+        left_out = int(weights.sum()) - sum(report_weights)
+        return trimmed_averages(reports, np.array(report_weights), f=max(f - left_out, 0))
 
     def _checked_weights(self) -> tuple[NDArray[np.int64], int]:
         """The replies' weights and the aggregator's f; raises if the round must be skipped."""
         n = len(self.accepted)
         sampled = len(self.sampled)
-        aggregation = self.aggregation
-        if n < (quorum := self.quorum or sampled // 2 + 1):
+        quorum = self.quorum or (sampled // 2 + 1)
+        if n < quorum:
             raise RoundError(f"{n} of {sampled} replies were accepted, but the quorum is {quorum}")
-        if not self.is_weighted:
-            if self.f and not tolerated_count(self.f, sampled):
-                found = f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s"
-                raise RoundError(f"{found}; increase f")
-            # Missing clients may be honest, so they lower f only as far as the aggregator requires.
-            missing = sampled - n - len(self._rejected)
-            weights, f = self._weights()
-            return weights, aggregation.largest_f(n, f, max(f - missing, 0))
+
+        if self.is_weighted:
+            self._check_weighting()
+            return self._weights()
+
+        if self.f > 0 and tolerated_count(self.f, sampled) == 0:
+            raise RoundError(f"f = {self.f} rounds down to 0 of {sampled} {self.noun}s; increase f")
+        # Missing clients may be honest, so they lower f only as far as the aggregator requires.
+        missing = sampled - n - len(self._rejected)
+        weights, f = self._weights()
+        return weights, self.aggregation.largest_f(n, most=f, least=max(f - missing, 0))
+
+    def _check_weighting(self) -> None:
+        """Raise ConfigError if the weights are unsafe, and log the warnings that are new."""
         weighting = self._weighting()
-        weighting.check(aggregation, "f")
+        weighting.check(self.aggregation, "f")
+
         previous = self._warnings
-        self._warnings = weighting.warnings(aggregation)
+        self._warnings = weighting.warnings(self.aggregation)
         for warning in self._warnings:
             if warning not in previous:
                 self.warn(warning)
-        return self._weights()
 
     @np.errstate(over="ignore", invalid="ignore")
     def _next_model(self, model: GlobalModel) -> Arrays:
         weights, f = self._checked_weights()
         clients = sorted(self.accepted)
         buffers = [self._trained[client].buffers for client in clients]
+
+        # Free each update after copying it. np.stack would double the memory.
         first = self._trained[clients[0]].update
         updates = np.empty((len(clients), len(first)), first.dtype)
-        for row, client in zip(updates, clients, strict=True):  # np.stack would double the memory
+        for row, client in zip(updates, clients, strict=True):
             row[:] = self._trained.pop(client).update
-        used = weights if self.is_weighted else None
-        context = Context(f, self._rng, tuple(clients), self._previous, used)
+
+        context = Context(
+            f=f,
+            generator=self._rng,
+            devices=tuple(clients),
+            previous=self._previous,
+            weights=weights if self.is_weighted else None,
+        )
         aggregate = self.aggregation(updates, context)
         arrays = model.updated(aggregate, buffers, weights)
         if self.aggregation.uses_previous:
@@ -259,11 +329,15 @@ class RobustAveraging(Validated):
     def _weighting(self) -> Weighting:
         if not self.is_weighted:
             return Weighting.of(dict.fromkeys(self.sampled, 1), self.f)
-        reported = {i: self._reported[i] for i in self.sampled if i in self._reported}
+
+        reported = {
+            client: self._reported[client] for client in self.sampled if client in self._reported
+        }
         f = self.f
         if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
-            f = max(f - len(self._rejected - reported.keys()), 0)
-        return Weighting.of(reported, f, self._certified, self.cap, noun=self.noun)
+            rejected_without_count = self._rejected - reported.keys()
+            f = max(f - len(rejected_without_count), 0)
+        return Weighting.of(reported, f, certified=self._certified, cap=self.cap, noun=self.noun)
 
 
 def common_metrics(
@@ -275,26 +349,30 @@ def common_metrics(
     must have more than half of the total weight W, and at least W − f.
     """
     signatures = [_signatures(report) for report in reports]
+    votes: Counter[_Signature] = Counter()
+    for report_signatures, weight in zip(signatures, weights.tolist(), strict=True):
+        for signature in report_signatures:
+            votes[signature] += weight
+
     total = int(weights.sum())
-    votes = Counter[tuple[str, int | None]]()
-    for each, weight in zip(signatures, weights.tolist(), strict=True):
-        votes.update(dict.fromkeys(each, weight))
     required = max(total - f, total // 2 + 1)
-    common = sorted(metric for metric, count in votes.items() if count >= required)
-    return {
-        index: {name: reports[index][name] for name, _ in common}
-        for index, each in enumerate(signatures)
-        if each.issuperset(common)
-    }
+    common = sorted(signature for signature, weight in votes.items() if weight >= required)
+
+    complete: dict[int, Metrics] = {}
+    for index, report in enumerate(reports):
+        if signatures[index].issuperset(common):
+            complete[index] = {name: report[name] for name, _ in common}
+    return complete
 
 
-def _signatures(report: Metrics) -> set[tuple[str, int | None]]:
+def _signatures(report: Metrics) -> set[_Signature]:
     """The name and length of each finite metric; a scalar has length None."""
-    return {
-        (name, len(value) if isinstance(value, list) else None)
-        for name, value in report.items()
-        if np.isfinite(np.asarray(value, np.float64)).all()
-    }
+    signatures = set()
+    for name, value in report.items():
+        if np.isfinite(np.asarray(value, np.float64)).all():
+            length = len(value) if isinstance(value, list) else None
+            signatures.add((name, length))
+    return signatures
 
 
 def read_array(name: str, sent: Any) -> NDArray[Any]:
@@ -302,25 +380,33 @@ def read_array(name: str, sent: Any) -> NDArray[Any]:
 
     `numpy.load` would first allocate whatever size the header claims.
     """
-    array = f"array {quoted(name)}"
+    subject = f"array {quoted(name)}"
     if sent.stype != "numpy.ndarray":
-        message = f"{array} is serialized as {quoted(sent.stype)}, expected 'numpy.ndarray'"
+        message = f"{subject} is serialized as {quoted(sent.stype)}, expected 'numpy.ndarray'"
         raise MessageError(message, code="wrong-type")
+
     file = BytesIO(sent.data)
     try:
-        if (version := npy.read_magic(file)) != (1, 0):
+        version = npy.read_magic(file)
+        if version != (1, 0):
             raise ValueError(f"version {version}, expected (1, 0)")
         shape, is_fortran, dtype = npy.read_array_header_1_0(file)
-        if dtype.kind not in "fiub":  # an object array would read the bytes as pointers
+        if dtype.kind not in _FLOATS + _INTEGERS:  # an object array would read bytes as pointers
             raise ValueError(f"dtype {dtype} is not numeric")
-        if (size := len(sent.data) - file.tell()) != prod(shape) * dtype.itemsize:
+
+        header_size = file.tell()
+        size = len(sent.data) - header_size
+        if size != prod(shape) * dtype.itemsize:
             raise ValueError(f"shape {reprlib.repr(shape)} does not match {size} bytes of data")
-        return np.ndarray(shape, dtype, sent.data, file.tell(), order="F" if is_fortran else "C")
+        return np.ndarray(
+            shape, dtype, buffer=sent.data, offset=header_size, order="F" if is_fortran else "C"
+        )
     except Exception as error:  # the header is parsed as Python, which can fail in many ways
-        raise MessageError(f"{array} is not a valid .npy file: {quoted(str(error))}") from error
+        raise MessageError(f"{subject} is not a valid .npy file: {quoted(str(error))}") from error
 
 
 def check_buffers(buffers: str) -> None:
+    """Raise ConfigError unless the argument `buffers` is a regular expression."""
     try:
         re.compile(buffers)
     except (re.error, TypeError) as error:
@@ -329,13 +415,17 @@ def check_buffers(buffers: str) -> None:
 
 def quoted(text: str) -> str:
     """Quote, escape and truncate a client's text for a log line."""
-    return repr(text if len(text) <= 200 else f"{text[:200]}…")
+    if len(text) > _MAX_QUOTED_LENGTH:
+        text = f"{text[:_MAX_QUOTED_LENGTH]}…"
+    return repr(text)
 
 
 def _check_like(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
+    """Raise MessageError unless an array has the shape and the kind of dtype of the global one."""
     if sent.shape != current.shape:
         message = f"array {name!r} has shape {reprlib.repr(sent.shape)}, expected {current.shape}"
         raise MessageError(message, code="wrong-size")
-    if sent.dtype.kind not in (_FLOATS if current.dtype.kind in _FLOATS else _INTEGERS):
+    allowed_kinds = _FLOATS if current.dtype.kind in _FLOATS else _INTEGERS
+    if sent.dtype.kind not in allowed_kinds:
         message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
         raise MessageError(message, code="wrong-type")

@@ -18,7 +18,8 @@ try:
     from flwr.serverapp import Grid
     from flwr.serverapp.strategy import FedAvg
 except ModuleNotFoundError as error:
-    if (error.name or "").partition(".")[0] != "flwr":
+    missing_package = (error.name or "").partition(".")[0]
+    if missing_package != "flwr":  # it is installed, but one of its dependencies is not
         raise
     message = f"{error}: comlad.flower requires Flower; run pip install flwr"
     raise ModuleNotFoundError(message, name=error.name) from error
@@ -88,17 +89,28 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         self.weights = weights
         self.samples = samples
         self.buffers = buffers
-        is_weighted = weights is not None
         self._training = RobustAveraging(
-            self.aggregation, f, self._warn, "node", is_weighted, samples, cap, quorum, rng
+            aggregation=self.aggregation,
+            f=f,
+            warn=self._warn,
+            noun="node",
+            is_weighted=weights is not None,
+            certified=samples,
+            cap=cap,
+            quorum=quorum,
+            rng=rng,
         )
-        self._evaluation = replace(self._training)  # it has different sample counts
-        if (nodes := options.get("min_train_nodes")) is None:
-            enough = (n for n in range(1, _MAX_NODES) if self._shortfall(n) is None)
-            nodes = next(enough, _MAX_NODES)
-            options["min_train_nodes"] = max(nodes, 2)
-        if (reason := self._shortfall(nodes)) is not None:
+        # Evaluation has the same settings but its own state, because its sample counts differ.
+        self._evaluation = replace(self._training)
+
+        nodes = options.get("min_train_nodes")
+        if nodes is None:
+            nodes = self._min_nodes()
+            options["min_train_nodes"] = max(nodes, 2)  # at least FedAvg's own default
+        reason = self._shortfall(nodes)
+        if reason is not None:
             raise ConfigError(reason, key="f", code="too-few-replies")
+
         super().__init__(**options)
         self._custom_metrics = {
             self._training: options.get("train_metrics_aggr_fn"),
@@ -118,6 +130,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
+        """Sample nodes as FedAvg does, and record them and the global model."""
         named = {name: array.numpy() for name, array in arrays.items()}
         self._model = GlobalModel(named, self.buffers)
         messages = list(super().configure_train(server_round, arrays, config, grid))
@@ -127,6 +140,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
+        """Sample nodes as FedAvg does, and record them."""
         messages = list(super().configure_evaluate(server_round, arrays, config, grid))
         self._evaluation.start([message.metadata.dst_node_id for message in messages])
         return messages
@@ -138,13 +152,17 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         if self._model is None or not self._training.sampled:
             return None, None
         self._check_replies(self._training, server_round, replies)
+
         arrays = self._training.next_model(self._model)
-        record = arrays and ArrayRecord({name: Array(array) for name, array in arrays.items()})
+        record = None
+        if arrays is not None:
+            record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
         return record, self._average_metrics(self._training)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
+        """The robust average of the evaluation metrics; None if there are no reports."""
         if not self._evaluation.sampled:
             return None
         self._check_replies(self._evaluation, server_round, replies)
@@ -153,6 +171,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def _check_replies(
         self, averaging: RobustAveraging, server_round: int, replies: Iterable[Message]
     ) -> None:
+        """Accept or reject each reply. A node that reports an error counts as missing."""
         self._round = server_round
         for reply in replies:
             node = reply.metadata.src_node_id
@@ -163,47 +182,68 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
                 self._accept(averaging, node, reply.content)
             except MessageError as error:
                 averaging.reject(node, error)
-        counts = server_round, len(averaging.accepted), len(averaging.sampled)
-        logger.info("round %d: %d of %d replies accepted", *counts)
+
+        accepted = len(averaging.accepted)
+        sampled = len(averaging.sampled)
+        logger.info("round %d: %d of %d replies accepted", server_round, accepted, sampled)
 
     def _accept(self, averaging: RobustAveraging, node: int, content: RecordDict) -> None:
-        model = self._model if averaging is self._training else None
+        """Validate a reply and pass it to `averaging`; raises MessageError if it is malformed."""
+        is_training = averaging is self._training
         metrics = dict(_only(content.metric_records, "MetricRecord"))
-        trained = None
-        reported = metrics.pop(self.weighted_by_key, None)
-        if self.samples and model is None:  # test sample counts are not certified
-            reported = self.samples.get(node)
+
+        count = metrics.pop(self.weighted_by_key, None)
+        if self.samples and not is_training:
+            # Test sample counts are not certified, so use the certified training count.
+            count = self.samples.get(node)
         if self.weights is not None:
-            averaging.record_sample_count(node, reported, f"metric {self.weighted_by_key!r}")
-        if model is not None:
-            arrays = _only(content.array_records, "ArrayRecord")
-            trained = model.read({name: read_array(name, sent) for name, sent in arrays.items()})
+            averaging.record_sample_count(node, count, key=f"metric {self.weighted_by_key!r}")
+
+        trained = None
+        if is_training:
+            assert self._model is not None  # checked by `aggregate_train`
+            record = _only(content.array_records, "ArrayRecord")
+            arrays = {name: read_array(name, sent) for name, sent in record.items()}
+            trained = self._model.read(arrays)
         averaging.accept(node, metrics, trained)
 
     def _average_metrics(self, averaging: RobustAveraging) -> MetricRecord | None:
-        if (average := self._custom_metrics[averaging]) is None:
+        """Average the common metrics with the user's function, or with the trimmed mean."""
+        custom_average = self._custom_metrics[averaging]
+        if custom_average is None:
             averages = averaging.average_metrics()
             return None if averages is None else MetricRecord(averages)
+
         key = self.weighted_by_key
         records = [
             RecordDict({"metrics": MetricRecord({**metrics, key: weight})})
             for metrics, weight in averaging.common_metrics()
         ]
-        return average(records, key) if records else None
+        return custom_average(records, key) if records else None
 
     def _warn(self, text: str) -> None:
         logger.warning("round %d: %s", self._round, text)
 
+    def _min_nodes(self) -> int:
+        """The smallest number of nodes without a shortfall; `_MAX_NODES` if there is none."""
+        for n in range(1, _MAX_NODES):
+            if self._shortfall(n) is None:
+                return n
+        return _MAX_NODES
+
     def _shortfall(self, n: int) -> str | None:
+        """The reason why n nodes are too few for f; None if they are enough."""
         if self.weights is not None and self.f < 1:
             return None  # a fraction of the samples does not limit the number of nodes
         f = tolerated_count(self.f, n)
-        if 2 * f >= n or (f == 0 and self.f > 0):
+        rounds_down_to_zero = f == 0 and self.f > 0
+        if 2 * f >= n or rounds_down_to_zero:
             return f"{n} nodes are too few for f = {self.f}; increase min_train_nodes"
         return self.aggregation.shortfall(n, f)
 
 
 def _only(records: Mapping[str, Record], kind: str) -> Record:
+    """The single record of a reply; raises MessageError if there are none or several."""
     if len(records) != 1:
         raise MessageError(f"it has {len(records)} records of type {kind}, expected one")
     return next(iter(records.values()))

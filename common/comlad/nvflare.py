@@ -23,7 +23,8 @@ try:
     from nvflare.app_common.app_constant import AppConstants
     from nvflare.app_common.app_event_type import AppEventType
 except ModuleNotFoundError as error:
-    if (error.name or "").partition(".")[0] != "nvflare":
+    missing_package = (error.name or "").partition(".")[0]
+    if missing_package != "nvflare":  # it is installed, but one of its dependencies is not
         raise
     message = f"{error}: comlad.nvflare requires NVFlare; run pip install nvflare"
     raise ModuleNotFoundError(message, name=error.name) from error
@@ -80,29 +81,43 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         if isinstance(aggregation.rule, UsesTrustedDevice):
             message = "a trusted device is identified by number, but NVFlare clients have names"
             raise ConfigError(message, key="aggregator", code="conflict")
+
         certified = samples if isinstance(samples, Mapping) else None
         is_valid = bool(certified) or samples in (None, "steps")
         require(is_valid, "samples", samples, 'must be counts by client name, "steps" or None')
         check_buffers(buffers)
-        is_weighted = samples is not None
         self._averaging = RobustAveraging(
-            aggregation, f, logger.warning, "client", is_weighted, certified, cap, quorum, seed
+            aggregation=aggregation,
+            f=f,
+            warn=logger.warning,
+            noun="client",
+            is_weighted=samples is not None,
+            certified=certified,
+            cap=cap,
+            quorum=quorum,
+            rng=seed,
         )
+
         # NVFlare saves the attributes that are named like the arguments in the job's JSON files,
         # and the server rebuilds the aggregator from them. They must have built-in types.
         self.aggregator = aggregation.to_table()
         self.buffers = buffers
-        self.f, self.cap, self.quorum, self.seed = (
-            np.asarray(value).item() for value in (f, cap, quorum, seed)
-        )
-        self.samples = {name: int(n) for name, n in certified.items()} if certified else samples
+        self.f = _to_builtin(f)
+        self.cap = _to_builtin(cap)
+        self.quorum = _to_builtin(quorum)
+        self.seed = _to_builtin(seed)
+        self.samples = samples
+        if certified:
+            self.samples = {name: int(count) for name, count in certified.items()}
+
         self._sent: dict[str, Any] = {}  # the global model of this round
 
     def handle_event(self, event_type: str, fl_ctx: FLContext) -> None:
         """Record the model that is sent to a client, and warn if NVFlare selects a best model."""
         super().handle_event(event_type, fl_ctx)
         if event_type == AppEventType.BEFORE_TRAIN_TASK:
-            self._averaging.sampled.add(fl_ctx.get_peer_context().get_identity_name())
+            client = fl_ctx.get_peer_context().get_identity_name()
+            self._averaging.sampled.add(client)
             if not self._sent:
                 task = fl_ctx.get_prop(AppConstants.TRAIN_SHAREABLE)
                 self._sent = dict(from_shareable(task).data)
@@ -118,13 +133,14 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._averaging.start(())
 
     def accept_model(self, model: FLModel) -> None:
+        """Validate a client's reply and keep it, or reject it with a warning."""
         client = model.meta["client_name"]
-        key = FLMetaKey.NUM_STEPS_CURRENT_ROUND
+        steps_key = FLMetaKey.NUM_STEPS_CURRENT_ROUND
         try:
             if isinstance(self.samples, Mapping):  # certified counts replace step counts
                 self._averaging.record_sample_count(client, self.samples.get(client), "samples")
             elif self.samples is not None:
-                self._averaging.record_sample_count(client, model.meta.get(key), key)
+                self._averaging.record_sample_count(client, model.meta.get(steps_key), steps_key)
             are_differences = model.params_type == ParamsType.DIFF
             trained = self._model().read(_arrays(model.params), are_differences=are_differences)
         except MessageError as error:
@@ -139,8 +155,11 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
     def aggregate_model(self) -> FLModel:
         """The next global model and the metrics; raises ConfigError if the job has no model."""
         params = dict(self._sent)  # a skipped round must return the old model, not an empty one
-        for name, array in (self._averaging.next_model(self._model()) or {}).items():
-            params[name] = getattr(params[name], "new_tensor", np.asarray)(array)
+        arrays = self._averaging.next_model(self._model())
+        if arrays is not None:
+            for name, array in arrays.items():
+                params[name] = _to_type_of(params[name], array)
+
         metrics = self._averaging.average_metrics() or None
         return FLModel(params=params, params_type=ParamsType.FULL, metrics=metrics)
 
@@ -148,6 +167,18 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         if not self._sent:
             raise ConfigError("the job has no initial model; set one in the recipe", code="missing")
         return GlobalModel(_arrays(self._sent), self.buffers)
+
+
+def _to_builtin(number: float | None) -> Any:
+    """Convert a numpy scalar to an int or a float; None stays None."""
+    return np.asarray(number).item()
+
+
+def _to_type_of(template: Any, array: NDArray[Any]) -> Any:
+    """Convert an array to a tensor if the template is a PyTorch tensor."""
+    if hasattr(template, "new_tensor"):
+        return template.new_tensor(array)
+    return np.asarray(array)
 
 
 def _arrays(params: object) -> dict[str, NDArray[Any]]:
@@ -166,14 +197,19 @@ def _array(value: Any) -> NDArray[Any]:
     if hasattr(value, "materialize"):  # NVFlare keeps it on disk
         value = value.materialize()
     if hasattr(value, "detach"):  # a PyTorch tensor
-        value = (value.float() if "bfloat16" in str(value.dtype) else value).numpy(force=True)
+        if "bfloat16" in str(value.dtype):  # numpy has no such dtype
+            value = value.float()
+        value = value.numpy(force=True)
     return np.asarray(value)
 
 
 def _metrics(metrics: object) -> dict[str, float]:
     """The metrics of a reply that are scalars."""
+    if not isinstance(metrics, Mapping):
+        return {}
+
     numbers = {}
-    for name, value in metrics.items() if isinstance(metrics, Mapping) else ():
+    for name, value in metrics.items():
         with suppress(TypeError, ValueError, OverflowError):
             numbers[str(name)] = float(value)
     return numbers
