@@ -20,19 +20,28 @@ _TOPICS = {
     "privacy": ("Privacy", "bench.features:measure_privacy"),
 }
 
-if __name__ == "__main__":
+
+def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    add = parser.add_argument
-    add("--only", nargs="+", choices=_TOPICS, metavar="TOPIC", help=", ".join(_TOPICS))
-    add("--out", type=Path, metavar="FILE", help="replace the tables of this page")
+    parser.add_argument(
+        "--only", nargs="+", choices=_TOPICS, metavar="TOPIC", help=", ".join(_TOPICS)
+    )
+    parser.add_argument("--out", type=Path, metavar="FILE", help="replace the tables of this page")
     options = parser.parse_args()
-    for title, function in (_TOPICS[name] for name in options.only or _TOPICS):
+
+    for topic in options.only or _TOPICS:
+        title, function = _TOPICS[topic]
         try:
             table = in_new_process(measured_table, function)
         except (ConfigError, ModuleNotFoundError, MemoryError) as error:
             print(f"skipped {title}: {error}\n", flush=True)
             continue
+
         print(f"## {title}\n\n{table}\n", flush=True)
         if options.out:
-            page = options.out.read_text("utf-8") if options.out.exists() else ""
-            options.out.write_text(with_table(page, title, table), "utf-8")
+            document = options.out.read_text("utf-8") if options.out.exists() else ""
+            options.out.write_text(with_table(document, title, table), "utf-8")
+
+
+if __name__ == "__main__":
+    main()

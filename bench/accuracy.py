@@ -23,25 +23,39 @@ from comlad_lab.tables import Table
 def main() -> None:
     """Print the accuracies in percent, with standard errors."""
     load_byzfl()
-    vars(import_module("byzfl.fed_framework.models"))["digits"] = _softmax_regression
+    # ByzFL looks up models by name in this module.
+    models: Any = import_module("byzfl.fed_framework.models")
+    models.digits = _softmax_regression
     torch.set_num_threads(1)
+
     study = read_study(study_file("byzfl"))
     results = complete_study(study, Path("out", study.name), RunOptions(jobs=1))
     rows = []
     for variant in study.variants():
-        _, aggregator, attack = labels = tuple(variant.labels.values())
+        labels = tuple(variant.labels.values())
+        _, aggregator, attack = labels
         ours = 100 * results.each("accuracy")[labels]
-        theirs = [100 * _byzfl_accuracy(variant.tables, aggregator, attack, i) for i in study.seeds]
-        cells = [f"{np.mean(x):.1f} ± {sem(x):.1f}" for x in (theirs, ours, ours - theirs)]
-        rows.append([*labels, *cells])
-    print(Table([*study.axes, "ByzFL", "comlad", "difference"], rows, 3).to_markdown())
+        theirs = [
+            100 * _byzfl_accuracy(variant.tables, aggregator, attack, seed) for seed in study.seeds
+        ]
+        rows.append([*labels, _summary(theirs), _summary(ours), _summary(ours - theirs)])
+
+    columns = [*study.axes, "ByzFL", "comlad", "difference"]
+    print(Table(columns, rows, text_columns=3).to_markdown())
+
+
+def _summary(values: Any) -> str:
+    """The mean and its standard error."""
+    return f"{np.mean(values):.1f} ± {sem(values):.1f}"
 
 
 def _byzfl_accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> float:
+    """Train with ByzFL on the settings of an experiment, and return the test accuracy."""
     experiment = read_experiment(tables)
     f = experiment.devices.byzantine_count
     data = experiment.problem.load(1, seed)
     import_module("byzfl.utils.misc").set_random_seed(seed)
+
     split = {
         "data_distribution_name": "gamma_similarity_niid",
         "distribution_parameter": tables["problem"]["similarity"],
@@ -53,11 +67,12 @@ def _byzfl_accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> flo
         "model_name": "digits",
         "loss_name": "CrossEntropyLoss",
         "momentum": tables["estimator"]["momentum"],
-        "test_loader": DataLoader(_dataset(data.held_out), 128),
+        "test_loader": DataLoader(_dataset(data.held_out), batch_size=128),
         **tables["step"],
     }
     loaders = import_module("byzfl.fed_framework").DataDistributor(split).split_data()
-    training = Training(loaders, aggregator, attack, f, settings)
+
+    training = Training(loaders, pipeline=aggregator, attack=attack, f=f, settings=settings)
     for _ in range(experiment.rounds):
         training.run_round()
     return float(training.server.compute_test_accuracy())
@@ -65,7 +80,8 @@ def _byzfl_accuracy(tables: Any, aggregator: str, attack: str, seed: int) -> flo
 
 def _dataset(arrays: Arrays) -> Any:
     labels = torch.tensor(arrays["labels"])
-    dataset: Any = TensorDataset(torch.tensor(arrays["features"]).float(), labels)
+    features = torch.tensor(arrays["features"]).float()
+    dataset: Any = TensorDataset(features, labels)
     dataset.targets = labels
     return dataset
 

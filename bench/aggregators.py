@@ -48,23 +48,31 @@ _OVERWRITE = {"Clipping", "ARC"}
 
 def measure() -> Rows:
     vectors = np.random.default_rng(0).standard_normal((_COUNT, _DIMENSION))
-    modules = load_byzfl() if find_spec("byzfl") else ()
-    classes = {name: each for module in modules for name, each in vars(module).items()}
+    byzfl_classes: dict[str, Any] = {}
+    if find_spec("byzfl"):
+        for module in load_byzfl():
+            byzfl_classes.update(vars(module))
     threadpool_limits(1)
 
-    def ours(aggregator: Any) -> None:
-        aggregator(vectors, Context(_F, np.random.default_rng(0), tuple(range(_COUNT))))
+    def run_comlad(component: Any) -> None:
+        context = Context(f=_F, generator=np.random.default_rng(0), devices=tuple(range(_COUNT)))
+        component(vectors, context)
 
-    def theirs(name: str, parameters: dict[str, Any]) -> None:
+    def run_byzfl(name: str, parameters: dict[str, Any]) -> None:
         # Create a new object for each call, because CenteredClipping keeps state.
-        classes[name](**parameters)(vectors.copy() if name in _OVERWRITE else vectors)
+        component = byzfl_classes[name](**parameters)
+        component(vectors.copy() if name in _OVERWRITE else vectors)
 
     yield "", "ms", "speedup vs. ByzFL"
     for label, equivalent in _CASES.items():
         kind, *settings = label.replace(" ", "").split(",")
-        family = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
-        functions = [partial(ours, family.read(with_assignments({"kind": kind}, settings)))]
-        if equivalent and classes:
-            functions.append(partial(theirs, *equivalent))
-        own, *others = median_seconds(functions, 7)
-        yield label.replace(kind, f"`{kind}`"), 1e3 * own, others[0] / own if others else ""
+        registry = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
+        component = registry.read(with_assignments({"kind": kind}, settings))
+        functions = [partial(run_comlad, component)]
+        if equivalent and byzfl_classes:
+            name, parameters = equivalent
+            functions.append(partial(run_byzfl, name, parameters))
+
+        seconds = median_seconds(functions, repeat=7)
+        speedup = seconds[1] / seconds[0] if len(seconds) > 1 else ""
+        yield label.replace(kind, f"`{kind}`"), 1e3 * seconds[0], speedup

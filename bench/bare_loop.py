@@ -19,11 +19,14 @@ _CHUNK = 2**20
 
 
 def bare_round(down: int, up: int, devices: int, rounds: int) -> float:
-    """The seconds of a round with these bytes per device. Call it in a new process."""
+    """The seconds per round if each device receives `down` bytes and sends `up` bytes.
+
+    Call it in a new process, because it changes the allocator's settings.
+    """
     keep_freed_memory()
     if down >= 4 * _CHUNK:
         share_freed_memory()
-    return uvloop.run(_serve(bytes(down), up, devices, rounds))
+    return uvloop.run(_serve(bytes(down), up=up, devices=devices, rounds=rounds))
 
 
 def _device_main(port: int, up: int) -> None:
@@ -33,27 +36,28 @@ def _device_main(port: int, up: int) -> None:
 
 async def _serve(message: bytes, up: int, devices: int, rounds: int) -> float:
     barrier = asyncio.Barrier(devices)
-    ends = []
+    end_times = []
 
     async def train(_: object, stream: Any) -> None:
         buffer = bytearray()
         for _ in range(1 + rounds):  # the first round is a warm-up
             await _write(stream, message)
             await _read(stream, buffer)
-            if await barrier.wait() == 0:
-                ends.append(time.perf_counter())
+            if await barrier.wait() == 0:  # true for exactly one of the streams
+                end_times.append(time.perf_counter())
 
     server = grpc.aio.server()
     handlers: Any = {"Train": grpc.stream_stream_rpc_method_handler(train)}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Loop", handlers)])
     port = server.add_insecure_port("127.0.0.1:0")
-    loop = asyncio.get_running_loop()
     await server.start()
+
+    loop = asyncio.get_running_loop()
     with ProcessPoolExecutor(devices, get_context("spawn")) as pool:
         clients = [loop.run_in_executor(pool, _device_main, port, up) for _ in range(devices)]
         await asyncio.gather(*clients)
     await server.stop(None)
-    return (ends[-1] - ends[0]) / rounds
+    return (end_times[-1] - end_times[0]) / rounds
 
 
 async def _reply(port: int, reply: bytes) -> None:
@@ -73,7 +77,10 @@ async def _write(stream: Any, message: bytes) -> None:
 async def _read(stream: Any, buffer: bytearray) -> int:
     """Receive a message and return its size, which is 0 at the end of the stream."""
     size = 0
-    while len(chunk := await stream.read() or b"") == _CHUNK:
+    while True:
+        chunk = await stream.read() or b""
+        if len(chunk) != _CHUNK:
+            break
         buffer[size : size + _CHUNK] = chunk
         size += _CHUNK
     buffer[size:] = chunk

@@ -12,11 +12,15 @@ def load_byzfl() -> tuple[Any, Any]:
     spec = find_spec("byzfl")
     if spec is None:
         raise ModuleNotFoundError("byzfl is not installed: pip install --group byzfl")
-    package = ModuleSpec("byzfl", None, is_package=True)
+
+    # Register an empty package in its place, so that only the submodules are executed.
+    package = ModuleSpec("byzfl", loader=None, is_package=True)
     package.submodule_search_locations = spec.submodule_search_locations
     sys.modules["byzfl"] = module_from_spec(package)
-    prefix = "byzfl.aggregators"
-    return import_module(f"{prefix}.aggregators"), import_module(f"{prefix}.preaggregators")
+
+    aggregators = import_module("byzfl.aggregators.aggregators")
+    preaggregators = import_module("byzfl.aggregators.preaggregators")
+    return aggregators, preaggregators
 
 
 class Training:
@@ -30,7 +34,7 @@ class Training:
     ) -> None:
         byzfl = import_module("byzfl.fed_framework")
         stages = [{"name": name, "parameters": {"f": f}} for name in pipeline.split(" + ")]
-        settings = {
+        defaults = {
             "device": "cpu",
             "optimizer_name": "SGD",
             "momentum": 0.0,
@@ -41,8 +45,12 @@ class Training:
             "nb_labels": 10,
             "store_per_client_metrics": False,
             "pre_agg_list": stages[:-1],
-        } | settings
-        self._clients = [byzfl.Client(settings | {"training_dataloader": x}) for x in loaders]
+        }
+        settings = defaults | settings
+
+        self._clients = [
+            byzfl.Client(settings | {"training_dataloader": loader}) for loader in loaders
+        ]
         self.server = byzfl.Server(settings | {"aggregator_info": stages[-1]})
         self._attacker = byzfl.ByzantineClient({"name": attack, "parameters": {}, "f": f})
 
@@ -51,4 +59,5 @@ class Training:
             client.set_model_state(self.server.get_dict_parameters())
             client.compute_gradients()
         honest = [client.get_flat_gradients_with_momentum() for client in self._clients]
-        self.server.update_model_with_gradients(honest + self._attacker.apply_attack(honest))
+        byzantine = self._attacker.apply_attack(honest)
+        self.server.update_model_with_gradients(honest + byzantine)

@@ -18,20 +18,33 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import PROTOCOL
 
 _ROUNDS = 5
-_KEPT = 100
+_KEPT = 100  # the number of coordinates in a reply
 _REJOINS = 100
+_JOIN_ATTEMPTS = 20
+_MAX_FILES = 2**15
+_SPARE_FILES = 200  # file descriptors that are not available for connections
+# A process is idle if it uses at most this much CPU time between two polls.
+_IDLE_CPU_SECONDS = 0.015
+_POLL_SECONDS = 0.3
 _TRAIN = "/comlad.v1.TrainingService/Train"
 _FETCH = "/comlad.v1.TrainingService/FetchDataset"
 
 
 def measure() -> Rows:
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files := min(files, 2**15), files))
-    times = (f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return"))
-    yield "devices", "model, bytes", *times, "memory, kB"
-    for count in (1000, min(10_000, (files - 200) // 2)):
-        yield count, 8 * _KEPT, *measure_run(count, "linear-regression", _KEPT)
-    yield 300, 8 * 125_000, *measure_run(300, "quadratic", 125_000)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    files = min(hard_limit, _MAX_FILES)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    max_devices = min(10_000, (files - _SPARE_FILES) // 2)
+
+    headings = [f"{phase}, ms" for phase in ("join", "round", "reconnect", "leave", "return")]
+    yield "devices", "model, bytes", *headings, "memory, kB"
+    for count, problem, dimension in (
+        (1000, "linear-regression", _KEPT),
+        (max_devices, "linear-regression", _KEPT),
+        (300, "quadratic", 125_000),
+    ):
+        model_bytes = 8 * dimension  # float64
+        yield count, model_bytes, *measure_run(count, problem, dimension)
 
 
 def measure_run(count: int, problem: str, dimension: int) -> list[float]:
@@ -56,38 +69,44 @@ def measure_run(count: int, problem: str, dimension: int) -> list[float]:
 
 async def _phases(server: psutil.Process, devices: Sequence["_Device"]) -> list[float]:
     count = len(devices)
-    memory = server.memory_info().rss
+    initial_memory = server.memory_info().rss
 
     async def cpu_ms(steps: Iterable[Awaitable[None]], per: int = count) -> float:
         before = await _cpu_when_idle(server)
         await asyncio.gather(*steps)
-        return 1e3 * (await _cpu_when_idle(server) - before) / per
+        after = await _cpu_when_idle(server)
+        return 1e3 * (after - before) / per
 
     async def reconnect() -> None:
         for device in devices[:_REJOINS]:
             await device.leave()
             await device.join()
 
-    results = [await cpu_ms(map(_Device.join, devices))]
-    await asyncio.gather(*map(_Device.answer, devices))  # not measured: warms caches
-    results.append(await cpu_ms((each.answer(_ROUNDS) for each in devices), count * _ROUNDS))
-    memory = peak_memory(server.pid) - memory
-    results.append(await cpu_ms([reconnect()], _REJOINS))
-    results.append(await cpu_ms(map(_Device.leave, devices)))
-    results.append(await cpu_ms(map(_Device.join, devices)))
+    join_ms = await cpu_ms(device.join() for device in devices)
+    await asyncio.gather(*(device.answer() for device in devices))  # not measured: warms caches
+    round_ms = await cpu_ms((device.answer(_ROUNDS) for device in devices), per=count * _ROUNDS)
+    memory_growth = peak_memory(server.pid) - initial_memory
+
+    reconnect_ms = await cpu_ms([reconnect()], per=_REJOINS)
+    leave_ms = await cpu_ms(device.leave() for device in devices)
+    return_ms = await cpu_ms(device.join() for device in devices)
+
     # After the last round, the server may close a connection before its Finished is read.
-    await asyncio.gather(*map(_Device.answer, devices), return_exceptions=True)
-    await asyncio.gather(*map(_Device.leave, devices))
-    return [*results, memory / count / 1e3]
+    await asyncio.gather(*(device.answer() for device in devices), return_exceptions=True)
+    await asyncio.gather(*(device.leave() for device in devices))
+    return [join_ms, round_ms, reconnect_ms, leave_ms, return_ms, memory_growth / count / 1e3]
 
 
 async def _cpu_when_idle(process: psutil.Process) -> float:
     """Wait until a process has stopped computing, and return its CPU seconds."""
     before = -1.0
-    while (now := sum(process.cpu_times()[:2])) - before > 0.015:
+    while True:
+        times = process.cpu_times()
+        now = times.user + times.system
+        if now - before <= _IDLE_CPU_SECONDS:
+            return now
         before = now
-        await asyncio.sleep(0.3)
-    return now
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 class _Device:
@@ -104,7 +123,7 @@ class _Device:
 
     async def join(self) -> None:
         """Join, fetch the dataset, send Ready and receive a Round; retry if the server is busy."""
-        for _ in range(20):
+        for _ in range(_JOIN_ATTEMPTS):
             with suppress(OSError, GRPCError, StreamTerminatedError):
                 return await self._enter()
             await self.leave()
@@ -126,15 +145,21 @@ class _Device:
         self._stream = await train.open().__aenter__()  # `leave` drops it with the connection
         async with self._connecting:
             await self._stream.send_message(self._join)
-        welcome = (await self._receive()).welcome
+        response = await self._receive()
+
+        welcome = response.welcome
         request = pb.FetchDatasetRequest(sha256=welcome.dataset_sha256, token=welcome.token)
-        fetch = UnaryStreamMethod(self._channel, _FETCH, type(request), pb.FetchDatasetResponse)
+        fetch = UnaryStreamMethod(
+            self._channel, _FETCH, pb.FetchDatasetRequest, pb.FetchDatasetResponse
+        )
         await fetch(request)
+
         ready = pb.Ready(arithmetic_sha256=bytes(32))
         await self._stream.send_message(pb.TrainRequest(ready=ready))
         await self._receive()
 
     async def _receive(self) -> pb.TrainResponse:
+        """Receive a whole message, and prepare the reply in case it is a Round."""
         chunks = []
         while (response := await self._stream.recv_message()) is not None:
             if response.HasField("chunk"):
@@ -144,8 +169,9 @@ class _Device:
                 response = pb.TrainResponse.FromString(b"".join(chunks))
             if response.HasField("rejection"):
                 raise RuntimeError(response.rejection.reason)
+
             round = response.round
-            part = pb.DevicePart(values=bytes(4 * _KEPT))
+            part = pb.DevicePart(values=bytes(4 * _KEPT))  # float32 zeros
             self._reply = pb.Reply(round=round.round, plan_id=round.plan_id, parts=[part])
             return response
         raise ConnectionError("the server ended the stream")

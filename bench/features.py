@@ -1,7 +1,7 @@
 """The time overhead of audits and of differential privacy."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -47,27 +47,37 @@ _PRIVATE: dict[str, Any] = {
 def measure_audits() -> Rows:
     keep_freed_memory()  # as in `comlad run`
     yield "", "ms per round without", "ms per round with", "ratio"
-    for name, tables, per_process in ("digits", _DIGITS, 1), ("cnn", _CNN, 7):
+    for name, tables, per_process in (("digits", _DIGITS, 1), ("cnn", _CNN, 7)):
         for engine in ("inprocess", "processes"):
-            milliseconds = [0.0, 0.0]
-            in_process = engine == "inprocess"
-            for audited in (False, True, True, False):
-                each = tables | ({"audit": {"per_round": 1}} if audited else {})
-                summary = comlad.run(each).summary if in_process else run(each, per_process)
-                milliseconds[audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
-            yield f"{name}, {engine}", *milliseconds, milliseconds[1] / milliseconds[0]
+            milliseconds = {False: 0.0, True: 0.0}
+            # Average two runs of each, in a symmetric order that cancels drift in the machine.
+            for is_audited in (False, True, True, False):
+                experiment = dict(tables)
+                if is_audited:
+                    experiment["audit"] = {"per_round": 1}
+                if engine == "inprocess":
+                    summary = comlad.run(experiment).summary
+                else:
+                    summary = run(experiment, per_process)
+                milliseconds[is_audited] += 1e3 * summary["wall_seconds"] / tables["rounds"] / 2
+
+            plain = milliseconds[False]
+            audited = milliseconds[True]
+            yield f"{name}, {engine}", plain, audited, audited / plain
 
 
 def measure_privacy() -> Rows:
-    sides = _PRIVATE, _PRIVATE | {"privacy": {"epsilon": 8}}
-    in_process = median_seconds([partial(comlad.run, side) for side in sides], 3)
+    experiments = (_PRIVATE, _PRIVATE | {"privacy": {"epsilon": 8}})  # without and with privacy
+    run_seconds = median_seconds([partial(comlad.run, tables) for tables in experiments], repeat=3)
     seconds = {
-        "simulated, in one process": [each / _PRIVATE["rounds"] for each in in_process],
-        "protected, over gRPC": [*map(_round_over_grpc, sides)],
+        "simulated, in one process": [total / _PRIVATE["rounds"] for total in run_seconds],
+        "protected, over gRPC": [_round_over_grpc(tables) for tables in experiments],
     }
     if find_spec("torch"):
         with threadpool_limits(1):
-            seconds |= {name: median_seconds([*_gradients(name)], 3) for name in ("mlp", "cnn")}
+            for name in ("mlp", "cnn"):
+                seconds[name] = median_seconds(_gradients(name), repeat=3)
+
     yield "", "ms without", "ms with", "ratio"
     for name, (bare, private) in seconds.items():
         yield name, 1e3 * bare, 1e3 * private, private / bare
@@ -79,28 +89,32 @@ def _round_over_grpc(tables: dict[str, Any]) -> float:
     with TemporaryDirectory(dir=".") as name:
         directory = Path(name).absolute()
         split_data("digits", _DEVICES, [], directory)
-        (test,) = directory.glob("held-out.*")
+        test = next(directory.glob("held-out.*"))
         problem = tables["problem"] | {"data": "devices", "test": str(test), "standardize": False}
+
         with serving(tables | {"problem": problem}, f"--out={directory}/out") as server:
-            device = ["-m", "comlad_device", "--log-level=error", "--server", server.address]
             devices = []
             for i in range(_DEVICES):
-                devices.append([*device, f"--device={i}", f"--data={name}/device-{i}{test.suffix}"])
+                arguments = ["-m", "comlad_device", "--log-level=error", "--server", server.address]
+                arguments += [f"--device={i}", f"--data={name}/device-{i}{test.suffix}"]
                 if "privacy" in tables:
-                    devices[i] += [f"--ledger={name}/{i}.jsonl", "--max-epsilon=10"]
+                    arguments += [f"--ledger={name}/{i}.jsonl", "--max-epsilon=10"]
+                devices.append(arguments)
             with running(*devices):
-                server.process.wait(120)
+                server.process.wait(timeout=120)
         summary = json.loads((directory / "out" / "summary.json").read_text("utf-8"))
     return float(summary["wall_seconds"] / summary["rounds"])
 
 
-def _gradients(name: str, count: int = 512) -> Iterator[Callable[[], object]]:
+def _gradients(name: str, count: int = 512) -> list[Callable[[], object]]:
     """Functions that compute a network's gradient, without and with clipping."""
     rng = np.random.default_rng(0)
-    first = np.zeros(1, np.intp)
+    subsets = np.zeros(1, np.intp)  # all samples are in subset 0
     images = rng.integers(256, size=(count, 28, 28), dtype=np.uint8)
     data = Data({"features": images, "labels": np.arange(count) % 10, "sizes": np.array([count])})
     objective: Any = Torch(model=name, device="cpu").objective(data)
     model = objective.initial(rng)
-    yield partial(objective.gradients, model, first)
-    yield partial(objective.clipped_gradients, model, first, np.ones(count))
+    return [
+        partial(objective.gradients, model, subsets),
+        partial(objective.clipped_gradients, model, subsets, np.ones(count)),
+    ]

@@ -7,7 +7,7 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -34,20 +34,33 @@ _SPARSE = {
 }
 
 
+class _ServerCost(NamedTuple):
+    cpu_per_round: float  # seconds
+    cpu_total: float  # seconds
+    result_megabytes: float
+
+
 def measure() -> Rows:
-    with TemporaryDirectory() as directory:
-        own, (sparse, *_) = (_comlad(Path(directory), tables) for tables in (_DENSE, _SPARSE))
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        dense = _comlad(directory, _DENSE)
+        sparse = _comlad(directory, _SPARSE)
         with ProcessPoolExecutor(_DEVICES + 1, get_context("spawn")) as pool:
-            loop, *_ = pool.map(partial(_baseline, Path(directory)), range(_DEVICES + 1))
+            costs = list(pool.map(partial(_baseline, directory), range(_DEVICES + 1)))
+    baseline = costs[0]  # of the server
+
     yield "", "over gRPC", "baseline", "ratio"
-    labels = "CPU s per round", "CPU s for the whole run", "MB of results"
-    for label, ours, theirs in zip(labels, own, loop, strict=True):
+    for label, ours, theirs in (
+        ("CPU s per round", dense.cpu_per_round, baseline.cpu_per_round),
+        ("CPU s for the whole run", dense.cpu_total, baseline.cpu_total),
+        ("MB of results", dense.result_megabytes, baseline.result_megabytes),
+        ("CPU s per round, `sparseloco` preset", sparse.cpu_per_round, baseline.cpu_per_round),
+    ):
         yield label, ours, theirs, ours / theirs
-    yield "CPU s per round, `sparseloco` preset", sparse, loop[0], sparse / loop[0]
 
 
-def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, float]:
-    """Return the CPU seconds per round and for the whole run, and the size of the results in MB."""
+def _comlad(directory: Path, method: dict[str, Any]) -> _ServerCost:
+    """Fine-tune the model with comlad; `method` holds the tables that select the algorithm."""
     data = directory / "tokens.npz"
     np.savez(data, input_ids=np.random.default_rng(0).integers(1000, size=(10, _TOKENS)))
     tables = {
@@ -57,42 +70,70 @@ def _comlad(directory: Path, method: dict[str, Any]) -> tuple[float, float, floa
         "sampling": {"batch_size": 1},
         "evaluation": {"every": _ROUNDS, "samples": 2},
     }
-    run(tables | method, server=(server := WatchedServer()), options=())
+    server = WatchedServer()
+    run(tables | method, server=server, options=())
+
     cpu = server.cpu_seconds
-    return (cpu[_ROUNDS - 1] - cpu[1]) / (_ROUNDS - 2), cpu[_ROUNDS], server.result_bytes / 1e6
+    return _ServerCost(
+        cpu_per_round=(cpu[_ROUNDS - 1] - cpu[1]) / (_ROUNDS - 2),  # without the first and last
+        cpu_total=cpu[_ROUNDS],
+        result_megabytes=server.result_bytes / 1e6,
+    )
 
 
-def _baseline(directory: Path, rank: int) -> tuple[float, float, float]:
-    """Run one process of the baseline, and return the same measurements. Rank 0 is the server."""
+def _baseline(directory: Path, rank: int) -> _ServerCost:
+    """Run one process of the baseline, and return its cost. Rank 0 is the server."""
+    is_server = rank == 0
     torch.set_num_threads(1)
     module = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32)
     model = parameters_to_vector(module.parameters()).detach()
     vector_to_parameters(model, module.parameters())  # the parameters become views of `model`
-    meeting = (directory / "gloo").as_uri()
-    devices = range(1, _DEVICES + 1)
-    timeout = timedelta(seconds=60)  # by default, one failure blocks the others for 30 minutes
-    distributed.init_process_group("gloo", meeting, timeout, rank=rank, world_size=_DEVICES + 1)
+
+    distributed.init_process_group(
+        "gloo",
+        init_method=(directory / "gloo").as_uri(),
+        timeout=timedelta(seconds=60),  # by default, one failure blocks the others for 30 minutes
+        rank=rank,
+        world_size=_DEVICES + 1,
+    )
     vectors = torch.empty(_DEVICES, len(model))
+    optimizer = torch.optim.SGD([model], lr=_RATE, momentum=_MOMENTUM, nesterov=True)
     cpu = []
-    optimizer = torch.optim.SGD([model], _RATE, _MOMENTUM, nesterov=True)
     for _ in range(_ROUNDS):
-        if rank:
-            distributed.recv(model, 0)
-            tokens = torch.randint(1000, (1, _TOKENS))
-            loss = module(tokens, labels=tokens).loss
-            gradients = torch.autograd.grad(loss, [*module.parameters()])
-            distributed.send(parameters_to_vector(gradients), 0)
+        if is_server:
+            _server_round(model, vectors, optimizer)
         else:
-            for device in devices:
-                distributed.send(model, device)
-            for device in devices:
-                distributed.recv(vectors[device - 1], device)
-            model.grad = vectors.mean(dim=0)
-            optimizer.step()
+            _device_round(model, module)
         cpu.append(time.process_time())
     distributed.barrier()
     distributed.destroy_process_group()
-    if not rank:
+
+    result_bytes = 0
+    if is_server:
         module.save_pretrained(directory / "by-hand")
-    size = sum(file.stat().st_size for file in directory.glob("by-hand/*")) if not rank else 0
-    return (cpu[-2] - cpu[0]) / (_ROUNDS - 2), time.process_time(), size / 1e6
+        result_bytes = sum(file.stat().st_size for file in directory.glob("by-hand/*"))
+    return _ServerCost(
+        cpu_per_round=(cpu[-2] - cpu[0]) / (_ROUNDS - 2),
+        cpu_total=time.process_time(),
+        result_megabytes=result_bytes / 1e6,
+    )
+
+
+def _server_round(model: torch.Tensor, vectors: torch.Tensor, optimizer: Any) -> None:
+    """Send the model, receive the gradients into `vectors`, and step with their mean."""
+    ranks = range(1, _DEVICES + 1)
+    for rank in ranks:
+        distributed.send(model, dst=rank)
+    for rank in ranks:
+        distributed.recv(vectors[rank - 1], src=rank)
+    model.grad = vectors.mean(dim=0)
+    optimizer.step()
+
+
+def _device_round(model: torch.Tensor, module: Any) -> None:
+    """Receive the model, and reply with its gradient on random tokens."""
+    distributed.recv(model, src=0)
+    tokens = torch.randint(1000, (1, _TOKENS))
+    loss = module(tokens, labels=tokens).loss
+    gradients = torch.autograd.grad(loss, list(module.parameters()))
+    distributed.send(parameters_to_vector(gradients), dst=0)

@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import date
@@ -37,11 +37,13 @@ class WatchedServer:
 
     address = ""
     closed = 0  # the number of completed rounds
-    memory = peak_memory = 0  # resident bytes
+    memory = 0  # resident bytes
+    peak_memory = 0
     result_bytes = 0  # the size of the output directory, counting hard links once
     round_seconds: Sequence[float] = ()
 
     def observe(self, event: dict[str, Any]) -> None:
+        """Record an event from the server's standard output, and measure the process."""
         if event["event"] == "listening":
             self.address = event["address"]
             children = psutil.Process().children()  # the devices have not started yet
@@ -49,9 +51,12 @@ class WatchedServer:
             self.cpu_seconds: dict[int, float] = {}  # cumulative, by `closed`
         elif event["event"] == "round":
             self.closed = event["round"] + 1
+
+        # A process that has exited reports a memory of 0, so keep the last values in that case.
         with suppress(psutil.NoSuchProcess, FileNotFoundError):
             self.memory = self.process.memory_info().rss or self.memory
-            self.cpu_seconds[self.closed] = sum(self.process.cpu_times()[:2])
+            times = self.process.cpu_times()
+            self.cpu_seconds[self.closed] = times.user + times.system
             self.peak_memory = peak_memory(self.process.pid) or self.peak_memory
 
 
@@ -61,18 +66,32 @@ def run(
     server: WatchedServer | None = None,
     options: tuple[str, ...] = ("--checkpoint-every", "0"),
 ) -> dict[str, Any]:
-    """Run an experiment and return its summary; `options` are passed to comlad-server."""
+    """Run an experiment with a server process and device processes, and return its summary.
+
+    Args:
+        tables: The tables of the experiment file.
+        per_process: The number of devices in each device process.
+        server: If given, it receives the measurements of the server process.
+        options: The command-line options of comlad-server.
+    """
     prepared = prepare(read_experiment(tables))
     watch = (server or WatchedServer()).observe
-    with TemporaryDirectory() as directory:
-        work = run_processes(prepared, Path(directory), per_process, watch, server_options=options)
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        work = run_processes(prepared, directory, per_process, watch, server_options=options)
         summary = asyncio.run(work)
         if server is not None:
-            lines = Path(directory, "rounds.jsonl").read_text().splitlines()
+            lines = (directory / "rounds.jsonl").read_text().splitlines()
             server.round_seconds = [json.loads(line)["seconds"] for line in lines]
-            files = map(Path.stat, Path(directory).rglob("*.*"))
-            server.result_bytes = sum({file.st_ino: file.st_size for file in files}.values())
+            server.result_bytes = _directory_bytes(directory)
     return summary
+
+
+def _directory_bytes(directory: Path) -> int:
+    """The total size of the files in a directory, counting hard links once."""
+    statuses = [file.stat() for file in directory.rglob("*.*")]
+    size_by_inode = {status.st_ino: status.st_size for status in statuses}
+    return sum(size_by_inode.values())
 
 
 @contextmanager
@@ -80,14 +99,19 @@ def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
     """Run a server without devices until the block ends."""
     experiment = read_experiment(tables)
     server = WatchedServer()
+
+    def observe_all(lines: Iterable[bytes]) -> None:
+        for line in lines:
+            server.observe(json.loads(line))
+
     with TemporaryDirectory() as directory:
         file = write_experiment_file(Path(directory), experiment)
         command = server_command(file, Path(directory, "out"), ["--listen=127.0.0.1:0", *options])
         with Popen(command, stdout=PIPE) as process, ThreadPoolExecutor(1) as reader:
             try:
-                events = map(json.loads, process.stdout or ())
-                server.observe(next(events))
-                reader.submit(list, map(server.observe, events))
+                assert process.stdout is not None
+                server.observe(json.loads(next(process.stdout)))  # waits until the server listens
+                reader.submit(observe_all, process.stdout)
                 yield server
             finally:
                 process.kill()
@@ -99,17 +123,22 @@ def running(*commands: list[str]) -> Iterator[None]:
     with ExitStack() as stack:
         processes = []
         for arguments in commands:
-            processes += [stack.enter_context(Popen([sys.executable, *arguments], stdout=DEVNULL))]
-            stack.callback(processes[-1].kill)
+            process = stack.enter_context(Popen([sys.executable, *arguments], stdout=DEVNULL))
+            stack.callback(process.kill)
+            processes.append(process)
         yield
-        if failed := [process.args for process in processes if process.poll()]:
+
+        # `poll` returns None for a process that still runs, and 0 for one that succeeded.
+        failed = [process.args for process in processes if process.poll()]
+        if failed:
             raise RuntimeError(f"the measurement is invalid, because {failed[0]!r} failed")
 
 
 def peak_memory(pid: int) -> int:
     """The largest resident bytes of a process so far; 0 once it has exited."""
-    found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return 1024 * int(found[1]) if found else 0
+    status = Path(f"/proc/{pid}/status").read_text()
+    match = re.search(r"VmHWM:\s*(\d+)", status)
+    return 1024 * int(match[1]) if match else 0
 
 
 def in_new_process(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -122,45 +151,68 @@ def median_seconds(
     functions: Sequence[Callable[[], object]], repeat: int, clock: Any = time.process_time
 ) -> list[float]:
     """The median time of each function. Calls are interleaved, so noise affects all equally."""
-    times = [[timeit(each, timer=clock, number=1) for each in functions] for _ in range(repeat)]
-    return [median(column) for column in zip(*times, strict=True)]
+    times: list[list[float]] = [[] for _ in functions]
+    for _ in range(repeat):
+        for function, samples in zip(functions, times, strict=True):
+            samples.append(timeit(function, timer=clock, number=1))
+    return [median(samples) for samples in times]
 
 
 def measured_table(function: str) -> str:
     """Run the benchmark MODULE:FUNCTION, and return its table with the date and the machine."""
-    return f"{markdown(resolve_name(function)())}\n\n{describe_machine()}"
+    measure = resolve_name(function)
+    return f"{markdown(measure())}\n\n{describe_machine()}"
 
 
 def markdown(rows: Rows) -> str:
-    columns, *cells = ([*map(_format, row)] for row in rows)
-    return Table(columns, cells).to_markdown()
+    """Format a benchmark's rows as a Markdown table."""
+    formatted = []
+    for row in rows:
+        formatted.append([_format(cell) for cell in row])
+    return Table(columns=formatted[0], rows=formatted[1:]).to_markdown()
 
 
-def with_table(page: str, title: str, table: str) -> str:
-    """Replace a section of a page from its table on, or append a new section."""
-    if old := re.search(rf"(?ms)^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^## |\Z)", page):
-        return page[: old.start(1)] + table + page[old.end(1) :]
-    return f"{page}\n## {title}\n\n{table}\n"
+def with_table(document: str, title: str, table: str) -> str:
+    """Replace a section of a Markdown document from its table on, or append a new section."""
+    # The group extends from the section's first table row to the next heading, or to the end.
+    pattern = rf"^## {re.escape(title)}\n.*?^(\|.*?)\s*(?=^## |\Z)"
+    match = re.search(pattern, document, flags=re.MULTILINE | re.DOTALL)
+    if match is None:
+        return f"{document}\n## {title}\n\n{table}\n"
+    start, end = match.span(1)
+    return document[:start] + table + document[end:]
 
 
 def describe_machine() -> str:
-    info = Path("/proc/cpuinfo")
-    names = re.findall(r"model name\s*: (.*)", info.read_text() if info.exists() else "")
+    """A sentence with the date, the CPU, the versions and the commit of a measurement."""
+    path = Path("/proc/cpuinfo")
+    cpu_info = path.read_text() if path.exists() else ""
+    names = re.findall(r"model name\s*: (.*)", cpu_info)
+    cpu = names[0] if names else platform.machine()
+
     commit = _git("rev-parse", "--short", "HEAD") or "unknown"
     if _git("diff", "--name-only", "HEAD", "--", ":/*.py"):
         commit += "-dirty"
     return (
-        f"Measured on {date.today()} with {os.cpu_count()} cores of "
-        f"{names[0] if names else platform.machine()}, Python {platform.python_version()} and "
-        f"numpy {np.__version__}, at commit {commit}."
+        f"Measured on {date.today()} with {os.cpu_count()} cores of {cpu}, "
+        f"Python {platform.python_version()} and numpy {np.__version__}, at commit {commit}."
     )
 
 
 def _format(cell: str | float) -> str:
-    """Format a float with about three significant digits."""
-    if isinstance(cell, float):
-        return f"{cell:,.{sum(abs(cell) < limit for limit in (100, 10, 0.1))}f}"
-    return cell if isinstance(cell, str) else f"{cell:,}"
+    """Format a table cell. A float gets about three significant digits."""
+    if isinstance(cell, str):
+        return cell
+    if not isinstance(cell, float):
+        return f"{cell:,}"
+
+    if abs(cell) < 0.1:
+        return f"{cell:,.3f}"
+    if abs(cell) < 10:
+        return f"{cell:,.2f}"
+    if abs(cell) < 100:
+        return f"{cell:,.1f}"
+    return f"{cell:,.0f}"
 
 
 def _git(*words: str) -> str:

@@ -8,7 +8,9 @@ from bench.harness import Rows, WatchedServer, running, serving
 from comlad.experiment import prepare, read_experiment
 from comlad.wire import transport_bound
 
-_HONEST = _HOSTILE = 8  # the number of honest devices, and the hostile device's ID
+_HONEST = 8  # the number of honest devices
+_HOSTILE = 8  # the ID of the hostile device
+_WARMUP_ROUNDS = 100
 _TABLES: dict[str, Any] = {
     "rounds": 10**7,
     "devices": {"count": 9, "byzantine": [_HOSTILE], "quorum": _HONEST, "deadline_s": 0.5},
@@ -16,7 +18,8 @@ _TABLES: dict[str, Any] = {
     "attack": {"command": ["unused"]},  # the peer is started later
     "step": {"learning_rate": 1e-9},
 }
-_DEVICE = "-m", "comlad_device", "--log-level=error", "--cache=none"
+_DEVICE = ("-m", "comlad_device", "--log-level=error", "--cache=none")
+# Harmless programs that take the place of the hostile peer, for comparison.
 _CONTROLS = {
     "a process that only computes": "while True: pass",
     "a ninth device, honest": "from comlad_device.cli import main\nmain()",
@@ -41,26 +44,32 @@ def measure() -> Rows:
         with serving(_TABLES, "--checkpoint-every=0") as server:
             honest = [*_DEVICE, "--server", server.address]
             with running([*honest, "--device=0-3"], [*honest, "--device=4-7"]):
-                while server.closed < 100:
-                    if server.process.status() == "zombie":
-                        raise RuntimeError("the run has ended")
-                    time.sleep(0.05)
-                alone, before = _watch(server)
+                _warm_up(server)
+                speed_alone, memory_alone = _watch(server)
                 with running([*_peer(label, server.address), "--device", str(_HOSTILE)]):
                     time.sleep(1.0)  # time to start
-                    attacked, peak = _watch(server)
-        yield label, alone, attacked / alone, f"{(peak - before) / 1e6:.0f} MB"
+                    speed_attacked, memory_attacked = _watch(server)
+
+        growth = (memory_attacked - memory_alone) / 1e6
+        yield label, speed_alone, speed_attacked / speed_alone, f"{growth:.0f} MB"
+
+
+def _warm_up(server: WatchedServer) -> None:
+    while server.closed < _WARMUP_ROUNDS:
+        if server.process.status() == "zombie":
+            raise RuntimeError("the run has ended")
+        time.sleep(0.05)
 
 
 def _watch(server: WatchedServer) -> tuple[float, int]:
     """The rounds per second and the largest resident memory in the next two seconds."""
     started = time.monotonic()
-    closed = server.closed
+    rounds_before = server.closed
     memory = 0
-    while (passed := time.monotonic() - started) < 2:
+    while (elapsed := time.monotonic() - started) < 2:
         time.sleep(0.02)
         memory = max(memory, server.memory)
-    return (server.closed - closed) / passed, memory
+    return (server.closed - rounds_before) / elapsed, memory
 
 
 def _peer(label: str, address: str) -> list[str]:
@@ -68,5 +77,6 @@ def _peer(label: str, address: str) -> list[str]:
     if label in _CONTROLS:
         code = f"import os; os.nice(19)\n{_CONTROLS[label]}"
         return ["-c", code, "--server", address, "--log-level", "error"]
-    largest = transport_bound(prepare(read_experiment(_TABLES)).method)
+    prepared = prepare(read_experiment(_TABLES))
+    largest = transport_bound(prepared.method)
     return [str(_PROGRAM), _PEERS[label], address, "--nice", "--largest", str(largest)]

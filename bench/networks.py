@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from bench.byzfl import Training, load_byzfl
 from bench.harness import Rows, WatchedServer, median_seconds, run
+from comlad.datasets import Arrays
 from comlad.experiment import prepare, read_experiment
 from comlad.problems._pytorch.modules import cnn
 from comlad.process.allocator import keep_freed_memory
@@ -43,28 +44,43 @@ _Batches = list[tuple[Any, Any]]
 def measure() -> Rows:
     keep_freed_memory()  # as in `comlad run`
     prepared = prepare(read_experiment(_EXPERIMENT))
-    data = prepared.data.train
     simulation = Simulation(prepared)
-    images = torch.tensor(data["features"][: _DEVICES * _BATCH]).unsqueeze(1) / 255
-    labels = torch.tensor(data["labels"][: _DEVICES * _BATCH], dtype=torch.int64)
-    batches = list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))
-    gradients = _gradient_loops(batches)
-    byzfl = _byzfl_loops(batches) if find_spec("byzfl") else []
-    functions = [lambda: simulation.record(simulation.run_round()), *gradients, *byzfl]
+    batches = _batches(prepared.data.train)
+    gradient_loops = _gradient_loops(batches)
+    byzfl_loops = _byzfl_loops(batches) if find_spec("byzfl") else []
+
+    def simulate_round() -> None:
+        simulation.record(simulation.run_round())
+
+    functions = [simulate_round, *gradient_loops, *byzfl_loops]
     with threadpool_limits(1):
-        in_process, *others = median_seconds(functions, _EXPERIMENT["rounds"], time.perf_counter)
-    run(_EXPERIMENT, server=(server := WatchedServer()))
-    baseline = min(others[: len(gradients)])
+        in_process, *others = median_seconds(
+            functions, repeat=_EXPERIMENT["rounds"], clock=time.perf_counter
+        )
+    baseline = min(others[: len(gradient_loops)])
+    byzfl_seconds = others[len(gradient_loops) :]
+
+    server = WatchedServer()
+    run(_EXPERIMENT, server=server)
+
     times = {
         "baseline: gradients alone": baseline,
         "comlad, one process": in_process,
         f"comlad, {_DEVICES} device processes": mean(server.round_seconds[_WARMUP:]),
     }
-    if byzfl:
-        times["ByzFL"] = min(others[len(gradients) :])
+    if byzfl_seconds:
+        times["ByzFL"] = min(byzfl_seconds)
     yield "", "ms per round", "time / baseline"
     for name, seconds in times.items():
         yield name, 1e3 * seconds, seconds / baseline
+
+
+def _batches(data: Arrays) -> _Batches:
+    """One batch of images and labels for each device."""
+    count = _DEVICES * _BATCH
+    images = torch.tensor(data["features"][:count]).unsqueeze(1) / 255
+    labels = torch.tensor(data["labels"][:count], dtype=torch.int64)
+    return list(zip(images.split(_BATCH), labels.split(_BATCH), strict=True))
 
 
 def _gradient_loops(batches: _Batches) -> list[_Function]:
@@ -72,15 +88,21 @@ def _gradient_loops(batches: _Batches) -> list[_Function]:
     modules = [cnn((1, 28, 28), 10) for _ in batches]
 
     def gradient(module: Any, batch: tuple[Any, Any]) -> None:
+        images, labels = batch
         module.zero_grad()
-        torch.nn.functional.cross_entropy(module(batch[0]), batch[1]).backward()
+        loss = torch.nn.functional.cross_entropy(module(images), labels)
+        loss.backward()
 
     def sequential() -> None:
         for batch in batches:
             gradient(modules[0], batch)
 
     threads = ThreadPoolExecutor(_CORES, initializer=torch.set_num_threads, initargs=(1,))
-    return [_with_threads(_CORES, sequential), lambda: [*threads.map(gradient, modules, batches)]]
+
+    def parallel() -> None:
+        list(threads.map(gradient, modules, batches))  # waits for all batches
+
+    return [_with_threads(_CORES, sequential), parallel]
 
 
 def _byzfl_loops(batches: _Batches) -> list[_Function]:
@@ -93,7 +115,13 @@ def _byzfl_loops(batches: _Batches) -> list[_Function]:
         "learning_rate": _RATE,
         "test_loader": loaders[0],
     }
-    training = Training(loaders[_BYZANTINE:], "NNM + TrMean", "SignFlipping", _BYZANTINE, settings)
+    training = Training(
+        loaders[_BYZANTINE:],
+        pipeline="NNM + TrMean",
+        attack="SignFlipping",
+        f=_BYZANTINE,
+        settings=settings,
+    )
     return [_with_threads(count, training.run_round) for count in (1, _CORES)]
 
 

@@ -34,12 +34,13 @@ def measure_many_devices() -> Rows:
                 "problem": {"kind": "linear-regression", "dimension": 100},
                 "step": {"learning_rate": 3e-7},
             }
-            summary = run(tables | method, count // _PROCESSES)
+            summary = run(tables | method, per_process=count // _PROCESSES)
             seconds = summary["wall_seconds"] / summary["rounds"]
             yield label, count, 1e3 * seconds, 1e6 * seconds / count
 
 
 def measure_large_models() -> Rows:
+    # The label, the number of devices, the number of parameters, and the method of each run.
     cases: list[tuple[str, int, int, _Tables]] = [
         ("dense float64", 4, 10**7, {"rounds": 5}),
         ("1 % kept", 4, 10**7, {"compressor": _RANDOM}),
@@ -51,17 +52,21 @@ def measure_large_models() -> Rows:
     yield "", "devices", "parameters", "s per round", "baseline, s", "server's peak, MB"
     for label, devices, dimension, method in cases:
         server = WatchedServer()
-        summary = run(_experiment(devices, dimension) | method, devices // _PROCESSES, server)
-        rounds = summary["rounds"]
+        tables = _experiment(devices, dimension) | method
+        summary = run(tables, per_process=devices // _PROCESSES, server=server)
         seconds = mean(server.round_seconds[1:])
-        down, up = (summary["bytes"][x]["message"] // rounds // _PROCESSES for x in ("down", "up"))
-        bare = in_new_process(bare_round, down, up, _PROCESSES, rounds - 1)
-        yield label, devices, dimension, seconds, bare, server.peak_memory / 1e6
+
+        # The baseline exchanges the same number of bytes per process and round.
+        rounds = summary["rounds"]
+        down = summary["bytes"]["down"]["message"] // rounds // _PROCESSES
+        up = summary["bytes"]["up"]["message"] // rounds // _PROCESSES
+        baseline = in_new_process(bare_round, down, up, _PROCESSES, rounds - 1)
+        yield label, devices, dimension, seconds, baseline, server.peak_memory / 1e6
 
 
 def measure_memory() -> Rows:
     dimension = 10**8
-    if psutil.virtual_memory().available < 110 * dimension:
+    if psutil.virtual_memory().available < 11 * 10**9:
         raise MemoryError("requires 11 GB of free memory")
     kind = f"{Path(__file__).with_name('float32_problem.py')}:Float32Quadratic"
     tables: _Tables = _experiment(8, dimension) | {
@@ -78,7 +83,8 @@ def measure_memory() -> Rows:
             ("dense, `--spool`", {}, ("--spool", spool)),
         ):
             server = WatchedServer()
-            run(tables | method, 4, server, ("--checkpoint-every=0", *options))
+            server_options = ("--checkpoint-every=0", *options)
+            run(tables | method, per_process=4, server=server, options=server_options)
             yield label, server.round_seconds[-1], server.peak_memory / 1e6
 
 
@@ -92,10 +98,11 @@ def _experiment(devices: int, dimension: int) -> _Tables:
     }
 
 
-def _two_bits(*sparsifier: _Tables) -> _Tables:
+def _two_bits(sparsifier: _Tables | None = None) -> _Tables:
+    """The tables that quantize both directions to two bits, after an optional sparsifier."""
     quantizer = {"kind": "chunk-quantization", "bits": 2}
     return {
-        "compressor": [*sparsifier, quantizer] if sparsifier else quantizer,
+        "compressor": [sparsifier, quantizer] if sparsifier else quantizer,
         "estimator": {"kind": "plain", "biased": True},
         "downlink": {"bits": 2},
     }

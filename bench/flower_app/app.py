@@ -17,15 +17,16 @@ def record(arrays):
 
 @server.main()
 def main(grid, context):
-    sites, seed, rounds = (context.run_config[key] for key in ("sites", "seed", "rounds"))
+    sites = context.run_config["sites"]
+    _, arrays = build_model(context.run_config["seed"])
     strategy = FedAvg(min_train_nodes=sites, min_available_nodes=sites, fraction_evaluate=0.0)
-    strategy.start(grid, record(build_model(seed)[1]), num_rounds=rounds)
+    strategy.start(grid, record(arrays), num_rounds=context.run_config["rounds"])
 
 
 @client.train()
 def train(message, context):
     arrays = {name: array.numpy() for name, array in message.content["arrays"].items()}
-    number = message.content["config"]["server-round"] - 1
-    samples = local_work(arrays, context.node_config["site"], number)
+    round_number = message.content["config"]["server-round"] - 1  # Flower counts from 1
+    samples = local_work(arrays, context.node_config["site"], round_number)
     metrics = MetricRecord({"num-examples": samples})
     return Message(RecordDict({"arrays": record(arrays), "metrics": metrics}), reply_to=message)

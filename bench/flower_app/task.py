@@ -17,25 +17,36 @@ from sklearn.neural_network import MLPClassifier
 
 def build_model(seed: int) -> tuple[Any, dict[str, Any]]:
     """A classifier, and its arrays by name. Plain SGD has no state that Flower could lose."""
-    rng = np.random.RandomState(seed)
-    options = {"batch_size": 50, "learning_rate_init": 0.1, "momentum": 0, "random_state": rng}
-    model = MLPClassifier((200, 200), solver="sgd", **options)
+    model = MLPClassifier(
+        hidden_layer_sizes=(200, 200),
+        solver="sgd",
+        batch_size=50,
+        learning_rate_init=0.1,
+        momentum=0,
+        random_state=np.random.RandomState(seed),
+    )
+    # scikit-learn creates the arrays only in the first call of `partial_fit`.
     model.partial_fit(np.zeros((50, 784), np.float32), np.arange(50) % 10, classes=range(10))
     return model, {str(i): array for i, array in enumerate(model.coefs_ + model.intercepts_)}
 
 
-def local_work(arrays: dict[str, Any], site: int, number: int) -> int:
+def local_work(arrays: dict[str, Any], site: int, round_number: int) -> int:
     """Test the global model, train it in place for an epoch, and return the number of samples."""
     start = time.time()
     directory = Path(os.environ["BENCH_DIRECTORY"])
-    model, own = build_model(seed=1000 * number + site)
-    for name, array in own.items():
+    model, parameters = build_model(seed=1000 * round_number + site)
+    for name, array in parameters.items():
         array[...] = arrays[name]
-    accuracy = model.score(**np.load(directory / "test.npz")) if site == 0 else 0
+
+    accuracy = 0
+    if site == 0:
+        accuracy = model.score(**np.load(directory / "test.npz"))
+
     samples = dict(np.load(directory / f"site-{site}.npz"))
     model.partial_fit(**samples)
-    for name, array in own.items():
+    for name, array in parameters.items():
         arrays[name][...] = array
+
     with (directory / f"site-{site}.jsonl").open("a") as log:
         print(json.dumps([start, time.time(), accuracy]), file=log)
     return len(samples["y"])
