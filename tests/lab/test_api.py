@@ -18,7 +18,8 @@ from samples import small, tables
 from study_samples import thread
 
 import comlad
-from comlad.aggregation import Aggregation, Median
+from comlad.aggregation import Aggregation
+from comlad.aggregation._coordinate_wise import Median
 from comlad.errors import ErrorCode, RoundError
 from comlad.runs import read_summary
 from comlad_lab.cli import main

@@ -12,18 +12,18 @@ from samples import context, fresh_rng, name_of
 from comlad.aggregation import (
     AGGREGATORS,
     Aggregation,
-    Bucketing,
-    CenteredClipping,
     Clipping,
     ColumnReducer,
     Context,
-    Krum,
     Mean,
-    Median,
     NearestNeighborMixing,
     TrimmedMean,
     aggregate,
 )
+from comlad.aggregation._coordinate_wise import Median
+from comlad.aggregation._krum import Krum
+from comlad.aggregation._preaggregators import Bucketing
+from comlad.aggregation._reweighting import CenteredClipping
 
 NNM = NearestNeighborMixing()
 

@@ -8,7 +8,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.aggregation import Mean, MeanAroundMedian, Median, Phocas, TrimmedMean
+from comlad.aggregation import Mean, TrimmedMean
 from comlad.aggregation._blocks import _LARGE, BLOCK, WIDE, by_columns
 from comlad.aggregation._columns import (
     _FEW,
@@ -20,6 +20,7 @@ from comlad.aggregation._columns import (
     _steps,
     column_means,
 )
+from comlad.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
 
 
 def weighted_sums(vectors: NDArray[np.float64]) -> NDArray[np.float64]:

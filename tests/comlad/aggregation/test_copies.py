@@ -11,8 +11,9 @@ from numpy.typing import NDArray
 from rule_samples import RULES, WEIGHTED, apply, random_vectors
 from samples import fresh_rng, name_of
 
-from comlad.aggregation import AGGREGATORS, Aggregation, Context, Median, aggregate
+from comlad.aggregation import AGGREGATORS, Aggregation, Context, aggregate
 from comlad.aggregation._blocks import WIDE
+from comlad.aggregation._coordinate_wise import Median
 
 MEDIAN_NORM = {"kind": "mean", "before": [{"kind": "clipping", "limit": "median"}]}
 OF_COPIES = [table for table in WEIGHTED if table != MEDIAN_NORM]  # whose median counts devices

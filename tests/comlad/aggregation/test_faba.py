@@ -3,7 +3,8 @@ import pytest
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import FABA, Context
+from comlad.aggregation import Context
+from comlad.aggregation._reweighting import FABA
 
 
 def faba_by_loops(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:

@@ -3,7 +3,7 @@ import pytest
 from numpy.testing import assert_allclose
 from rule_samples import apply, random_vectors
 
-from comlad.aggregation import FLTrust
+from comlad.aggregation._reference import FLTrust
 
 
 def test_follows_the_papers_equations_on_an_example() -> None:

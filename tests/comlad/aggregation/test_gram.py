@@ -13,14 +13,14 @@ from samples import context, fresh_rng
 from comlad.aggregation import (
     Aggregation,
     Context,
-    GeometricMedian,
-    MultiKrum,
     NearestNeighborMixing,
     Rows,
     _distances,
     aggregate,
 )
 from comlad.aggregation._distances import distance_blocks, inner_products
+from comlad.aggregation._krum import MultiKrum
+from comlad.aggregation._reweighting import GeometricMedian
 
 Array = NDArray[Any]
 N = 1003

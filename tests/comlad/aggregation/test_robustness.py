@@ -15,11 +15,11 @@ from comlad.aggregation import (
     AGGREGATORS,
     PREAGGREGATORS,
     Aggregation,
-    MultiKrum,
     NormThresholding,
-    Phocas,
     TrimmedMean,
 )
+from comlad.aggregation._coordinate_wise import Phocas
+from comlad.aggregation._krum import MultiKrum
 
 # Rules without any robustness.
 UNDEFENDED = {"mean", "mean-of-senders"}

@@ -9,7 +9,8 @@ from attack_samples import BACKDOORS, view_of
 from expected_errors import raises
 from samples import first_plan, small
 
-from comlad.aggregation import Aggregation, MoNNA
+from comlad.aggregation import Aggregation
+from comlad.aggregation._reference import MoNNA
 from comlad.attacks import ATTACKS, HonestVectors, Schedule
 from comlad.attacks._hiding import ALittleIsEnough
 from comlad.attacks._optimal import aggregator_effect

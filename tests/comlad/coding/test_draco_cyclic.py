@@ -8,7 +8,8 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding import DecodingResult, DracoCyclic, ReceivedVectors
+from comlad.coding import DecodingResult, ReceivedVectors
+from comlad.coding._draco import DracoCyclic
 from comlad.coding._reed_solomon import reed_solomon_code
 
 FLIP = ATTACKS["sign-flip"]

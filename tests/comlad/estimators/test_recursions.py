@@ -12,7 +12,8 @@ from samples import name_of
 from simulated_rounds import simulate
 
 from comlad.compression import Draws
-from comlad.estimators import ESTIMATORS, LocalGradient, WorkerMomentum
+from comlad.estimators import ESTIMATORS, LocalGradient
+from comlad.estimators._unbiased import WorkerMomentum
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, RandomStream, device_generator, device_key, run_generator

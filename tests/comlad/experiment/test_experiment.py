@@ -4,7 +4,8 @@ import pytest
 from expected_errors import raises
 from samples import small, tables, with_estimator
 
-from comlad.estimators import ESTIMATORS, ByzDashaPage, ByzVrMarina, Plain
+from comlad.estimators import ESTIMATORS, ByzVrMarina, Plain
+from comlad.estimators._unbiased import ByzDashaPage
 from comlad.experiment import (
     Experiment,
     ExternalAttack,

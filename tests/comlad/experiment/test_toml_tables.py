@@ -24,17 +24,9 @@ from comlad.compression import (
 )
 from comlad.compression._chain import Chain
 from comlad.compression._float_types import Natural
-from comlad.estimators import (
-    ByzDashaPage,
-    ByzDm21,
-    ByzVrDm21,
-    ByzVrMarina,
-    Diana,
-    Ef14,
-    Ef21,
-    Ef21Sgdm,
-    Plain,
-)
+from comlad.estimators import ByzVrMarina, Ef14, Plain
+from comlad.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
+from comlad.estimators._unbiased import ByzDashaPage, Diana
 from comlad.experiment import (
     Experiment,
     ExternalAttack,

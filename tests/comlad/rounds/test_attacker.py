@@ -24,7 +24,8 @@ from comlad.attacks import ATTACKS, Attack, View
 from comlad.coding import Cyclic
 from comlad.compression import Identity, Payload
 from comlad.errors import AttackError, ConfigError
-from comlad.estimators import Ef21, Ef21Sgdm, Plain, ServerContext, StateSize, StateVectors
+from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
+from comlad.estimators._error_feedback import Ef21, Ef21Sgdm
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.rounds import (
     Assignment,

@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.estimators import Ef21, Plain, StateVectors, WorkerMomentum, fingerprint
+from comlad.estimators import Plain, StateVectors, fingerprint
+from comlad.estimators._error_feedback import Ef21
+from comlad.estimators._unbiased import WorkerMomentum
 from comlad.method import StateLayout
 from comlad.rounds import (
     Assignment,

@@ -11,7 +11,7 @@ from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.compression import RandomSparsification
 from comlad.errors import MessageError
-from comlad.estimators import Ef21
+from comlad.estimators._error_feedback import Ef21
 from comlad.method import Downlink
 from comlad.rounds import Assignment, LastAccepted, RoundPlan
 from comlad.runs import ByteCount

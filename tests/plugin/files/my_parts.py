@@ -7,7 +7,8 @@ import numpy as np
 from my_scale import SCALE
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, Median, NearestNeighborMixing
+from comlad.aggregation import Context, NearestNeighborMixing
+from comlad.aggregation._coordinate_wise import Median
 from comlad.attacks import View
 from comlad.coding import Cyclic
 from comlad.compression import TopK
