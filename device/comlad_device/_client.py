@@ -80,13 +80,30 @@ class _UnknownStateError(Exception):
 
 @dataclass
 class Client:
-    """Computes and sends the replies of the devices in one process until the run ends."""
+    """Computes and sends the replies of the devices in one process until the run ends.
+
+    Attributes:
+        server: The server's address, as HOST:PORT.
+        devices: The IDs of this process's devices; empty for all IDs in its certificate.
+        attack: The devices' attack; None if they are honest.
+        secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
+            round. Without it, all devices of this process always attack.
+        keys: The directory with the TLS keys; None disables TLS.
+        connect_timeout_s: How long the server may be unreachable; None keeps trying forever.
+        connector: Creates the `Connector` from `server`, `keys` and `connect_timeout_s`.
+        code: The directories with the files that the experiment refers to (--code).
+        data: The devices' local data (--data).
+        reports: Hold out part of `data`, and report metrics on it (--report).
+        state: Where the devices' states are saved; see `open_state_files`.
+        ledger: Records the spent privacy budget. With a ledger, only protected runs are joined.
+        simulates_privacy: Allow local data in a run whose noise is derived from the seed.
+        final: The request for the final model; None if this process does not need the model.
+        script: The training script that computes the updates and receives the final model.
+    """
 
     server: str
     devices: tuple[int, ...] = ()
     attack: Attack | None = None
-    # Tells an omniscient attacker about the other devices, and who is Byzantine in each round.
-    # Without it, all devices of this process always attack.
     secrets: Secrets | None = None
     attack_options: AttackOptions | None = None
     keys: Path | None = None
@@ -95,15 +112,16 @@ class Client:
     code: tuple[Path, ...] = ()
     data: str | None = None
     reports: bool = False
-    state: Path | Literal["auto"] | None = None  # see `open_state_files`
+    state: Path | Literal["auto"] | None = None
     ledger: Ledger | None = None
     simulates_privacy: bool = False
     datasets: Datasets = field(default_factory=Datasets)
     slowdown: Slowdown = field(default_factory=Slowdown)
-    final: FinalModelRequest | None = None  # asks for the final model
-    script: ScriptProcess | None = None  # computes the updates, and gets the final model
+    final: FinalModelRequest | None = None
+    script: ScriptProcess | None = None
+
     # The remaining fields survive a reconnection to the same run.
-    _last_welcome: Welcome | None = None  # without `rounds` and `evaluation_every`
+    _last_welcome: Welcome | None = None  # the result of `_run_identity`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
     _joined: _Joined | None = None
     _assignment: Assignment | None = None  # a round whose computation has not begun
@@ -112,20 +130,24 @@ class Client:
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
-    _protected: DeviceGroup | None = None  # caches its last reply, which is free to send again
+    _protected: DeviceGroup | None = None  # caches its last reply, so resending costs no privacy
     _history: StateHistory = field(default_factory=StateHistory)
     _files: StateFiles | None = None
-    _has_loaded: bool = False  # true once this run's state files were tried
+    _has_loaded: bool = False  # true after the first attempt to load this run's state files
     _committed: CommittedStates | None = None  # only if audits need the devices' states
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
 
-        Raises the errors of `Connector.connected`. A ServerRefusedError may also be due to invalid
-        messages, and a ConfigError to the state files or the ledger.
+        Raises:
+            NoServerError: The server was unreachable for `connect_timeout_s`.
+            ServerRefusedError: The server refused the devices, or sent an invalid message.
+            ConfigError: The keys, the state files or the ledger are unusable, or the run conflicts
+                with this client's options.
         """
-        if self.script is not None:
-            self.final = self.final or FinalModelRequest()
+        if self.script is not None and self.final is None:
+            self.final = FinalModelRequest()
+
         with ExitStack() as stack:
             stack.callback(self._close_files)
             if self.ledger is not None:
@@ -139,6 +161,7 @@ class Client:
                 rounds = self.final.rounds
             finally:
                 await self._pending.discard()  # its computation uses the ledger and the files
+
             if self.ledger is not None:
                 self.ledger.finish()
             if self._files is not None and self.state == "auto":
@@ -152,30 +175,40 @@ class Client:
                 try:
                     return await self._train(channel, connector)
                 except grpc.aio.AioRpcError as error:
-                    # The other stream may be this host's own, from before an outage.
-                    is_taken = error.code() == grpc.StatusCode.ALREADY_EXISTS
-                    if not is_transient(error) and not is_taken:
-                        reason = f"{error.code().name}: {error.details()}"
-                        raise ServerRefusedError(reason) from error
-                    if self.final is not None and self.final.rounds is not None:
-                        connector.limit_wait(_CONFIRM_S)
-                    hint = " (stop the other process, or wait if its host is down)" * is_taken
-                    connector.failed(f"{error.details()}{hint}", kind=error.code())
+                    self._handle_rpc_error(error, connector)
                 except (_UnknownStateError, ModelMismatchError) as error:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
 
+    def _handle_rpc_error(self, error: grpc.aio.AioRpcError, connector: Connector) -> None:
+        """Prepare the next attempt, or raise ServerRefusedError if retrying cannot help."""
+        # The stream that occupies the devices may be this host's own, from before an outage.
+        is_occupied = error.code() == grpc.StatusCode.ALREADY_EXISTS
+        if not is_transient(error) and not is_occupied:
+            raise ServerRefusedError(f"{error.code().name}: {error.details()}") from error
+
+        if self.final is not None and self.final.rounds is not None:
+            connector.limit_wait(_CONFIRM_S)
+
+        reason = str(error.details())
+        if is_occupied:
+            reason += " (stop the other process, or wait if its host is down)"
+        connector.failed(reason, kind=error.code())
+
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
         async with TrainStream(channel) as stream:
             join = encode_join(self.devices, self._process_key, wants_model=self.final is not None)
             await stream.write([join])
+
             response = parse_response(await stream.read())
-            if response.WhichOneof("event") == "finished":  # the run ended without these devices
+            event = response.WhichOneof("event")
+            if event == "finished":  # the run ended without these devices
                 return response.finished.rounds
-            if response.WhichOneof("event") != "welcome":
+            if event != "welcome":
                 reason = "the first message is not a Welcome"
                 raise MessageError(reason, key="event", code="unexpected")
+
             stream.token = response.welcome.token
             if self._joined is not None and response.welcome.HasField("resume"):
                 await self._resume(stream, connector, self._joined, response.welcome.resume)
@@ -189,7 +222,9 @@ class Client:
         while True:
             if self._assignment is not None:
                 await self._answer(stream, joined, self._assignment)
-            match event := decoder.decode(await stream.read()):
+
+            event = decoder.decode(await stream.read())
+            match event:
                 case Assignment():  # a Round: the model, and these devices' tasks
                     self._assignment = event
                     download = None
@@ -197,7 +232,8 @@ class Client:
                 case None:  # a chunk of a Round, so the server has the last reply
                     await self._pending.discard()
                     done, total = decoder.progress
-                    download = download or TransferLog("downloading the model", total, done)
+                    if download is None:
+                        download = TransferLog("downloading the model", total, done)
                     download.advance(done - download.done)
                 case pb.Checkpoints(rounds=rounds):
                     self._checkpoints = tuple(rounds)
@@ -220,7 +256,8 @@ class Client:
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
         group = joined.group.of_slots(assignment.slots)
-        if (states := await self._states_before(stream, group, assignment)) is None:
+        states = await self._states_before(stream, group, assignment)
+        if states is None:
             self._pending.start(assignment, Computed)  # an empty reply asks for the next round
         else:
             compute = partial(self._compute, group, assignment, states)
@@ -237,9 +274,11 @@ class Client:
         resume = joined.decoder.incomplete
         if has_reply or self._assignment is not None:
             resume = pb.Resume(plan_id=offer.plan_id, has_round=True)
+
         model_id = None if self._model is None else self._model.id
         claims = joined.claims._replace(model_id=model_id, resume=resume)
         await stream.write([encode_ready(claims)])
+
         connector.admitted()
         logger.info("reconnected; continuing the unfinished round")
         if has_reply:
@@ -248,61 +287,94 @@ class Client:
     async def _join(self, stream: TrainStream, connector: Connector, sent: pb.Welcome) -> _Joined:
         """Read the Welcome, fetch the dataset, and send Ready."""
         await self._pending.discard()
-        self._joined = self._assignment = None
-        self._history.forget_recovered()
-        self._checkpoints = ()
-        welcome = decode_welcome(sent, self.devices, self.code)
-        check_privacy(welcome, self.attack, self.ledger, self.simulates_privacy, self.reports)
-        # These may change when a run is resumed, but with [privacy] the rounds determine the noise.
-        run = replace(welcome, rounds=welcome.rounds if welcome.privacy else 0, evaluation_every=1)
-        if run != self._last_welcome:
-            self._begin(run)
-        self.devices = welcome.devices
+        welcome = self._accept_welcome(sent)
+        run = _run_identity(welcome)
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.load()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
-        self._own_data = self._own_data or OwnData(welcome, self.data, self.attack, self.reports)
-        digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
-        if not (arrays := self._own_data.arrays):
+
+        if self._own_data is None:
+            self._own_data = OwnData(welcome, self.data, self.attack, reports=self.reports)
+        own_data = self._own_data
+        arrays = own_data.arrays
+        if not arrays:
+            digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
             arrays = await self.datasets.get(stream.channel, stream.token, digest)
+
         group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         if self.ledger is not None:
-            group = self._protected or protected_group(welcome, group, arrays, self.ledger)
-            self._protected = group
+            if self._protected is None:
+                self._protected = protected_group(welcome, group, arrays, self.ledger)
+            group = self._protected
         await self._attach_script(welcome, group)
-        claims = self._own_data.claims(welcome, arrays)
-        self._arithmetic = self._arithmetic or welcome.arithmetic(group.method.local)
-        claims = claims._replace(arithmetic=self._arithmetic, audited=welcome.audited)
-        claims = claims._replace(adds_noise=isinstance(group.method.local, NoisyGradients))
-        if welcome.downlink_bits is not None:
-            own = self.script.initial if self.script else None
-            self._model = self._model or ModelCopy(welcome, group.method.local.objective, own)
-            claims = claims._replace(model_id=self._model.id)
+
+        claims = self._complete_claims(own_data.claims(welcome, arrays), welcome, group)
         await stream.write([encode_ready(claims)])
         ids = write_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
-        if open_columns(welcome.problem):
+
+        if open_columns(welcome.problem):  # the server answers Ready with the columns' scales
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
-            self._own_data.encode(welcome)
-            arrays = self._own_data.arrays
+            own_data.encode(welcome)
+            arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
-        if not self._has_loaded:  # continue from the states that an earlier process has saved
-            self._has_loaded = True
-            self._files = open_state_files(self.state, self.server, self._last_welcome or run)
-            self._history = self._files.load() if self._files else self._history
+
+        if not self._has_loaded:
+            self._load_states(self._last_welcome or run)
         if self.reports:
-            every = welcome.evaluation_every
-            evaluator = HeldOutEvaluator(welcome.problem, self._own_data.held_out, every)
-            local = replace(group.method.local, evaluator=evaluator)
-            group = replace(group, method=replace(group.method, local=local))
+            group = _with_evaluator(group, welcome, own_data)
+
         dtype = group.method.local.objective.dtype
-        buffers = group.method.initial_buffers
-        return _Joined(RoundDecoder(welcome, dtype, self._model, buffers), group, claims, welcome)
+        decoder = RoundDecoder(welcome, dtype, self._model, group.method.initial_buffers)
+        return _Joined(decoder=decoder, group=group, claims=claims, welcome=welcome)
+
+    def _accept_welcome(self, sent: pb.Welcome) -> Welcome:
+        """Forget the previous stream's round, then decode and check the Welcome."""
+        self._joined = None
+        self._assignment = None
+        self._history.forget_recovered()
+        self._checkpoints = ()
+
+        welcome = decode_welcome(sent, self.devices, self.code)
+        check_privacy(
+            welcome,
+            attack=self.attack,
+            ledger=self.ledger,
+            simulates=self.simulates_privacy,
+            reports=self.reports,
+        )
+
+        run = _run_identity(welcome)
+        if run != self._last_welcome:
+            self._begin(run)
+        self.devices = welcome.devices
+        return welcome
+
+    def _complete_claims(
+        self, claims: ReadyClaims, welcome: Welcome, group: DeviceGroup
+    ) -> ReadyClaims:
+        """Add the claims about this process to the claims about its data."""
+        local = group.method.local
+        if self._arithmetic is None:
+            self._arithmetic = welcome.arithmetic(local)
+        claims = claims._replace(
+            arithmetic=self._arithmetic,
+            audited=welcome.audited,
+            adds_noise=isinstance(local, NoisyGradients),
+        )
+        if welcome.downlink_bits is None:
+            return claims
+
+        if self._model is None:
+            script_weights = None if self.script is None else self.script.initial
+            self._model = ModelCopy(welcome, local.objective, script_weights)
+        return claims._replace(model_id=self._model.id)
 
     async def _attach_script(self, welcome: Welcome, group: DeviceGroup) -> None:
         """Let the script check the server's model, and make it compute the device's updates."""
-        if not isinstance(stage := group.method.local, ScriptUpdate):
+        stage = group.method.local
+        if not isinstance(stage, ScriptUpdate):
             if self.script is not None:
                 message = 'a training script can only join a run with [problem] kind = "external"'
                 raise ConfigError(message, key="problem.kind", code="conflict")
@@ -312,8 +384,9 @@ class Client:
             fix = "pass one --device, and append the script's command, as in: -- python train.py"
             raise ConfigError(f"{problem}; {fix}", key="--device", code="missing")
         welcome.check_compatibility(self.attack)
-        (device,) = group.devices
-        (key,) = group.keys
+
+        device = group.devices[0]
+        key = group.keys[0]
         await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
         stage.scripts[device] = self.script
 
@@ -321,10 +394,22 @@ class Client:
         """Discard everything that belongs to an earlier run."""
         self._last_welcome = run
         self._history = StateHistory()
-        self._own_data = self._arithmetic = self._model = self._protected = None
+        self._own_data = None
+        self._arithmetic = None
+        self._model = None
+        self._protected = None
         self._close_files()
-        commits = run.audited and needs_commitments(run.device_state)
-        self._committed = CommittedStates(run.estimator) if commits else None
+
+        self._committed = None
+        if run.audited and needs_commitments(run.device_state):
+            self._committed = CommittedStates(run.estimator)
+
+    def _load_states(self, run: Welcome) -> None:
+        """Continue from the states that an earlier process has saved, if any."""
+        self._has_loaded = True
+        self._files = open_state_files(self.state, self.server, run)
+        if self._files is not None:
+            self._history = self._files.load()
 
     def _close_files(self) -> None:
         if self._files is not None:
@@ -335,17 +420,25 @@ class Client:
     async def _states_before(
         self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
     ) -> DeviceStates | None:
-        """The states before a round. Lost ones are fetched; None if the round closes first."""
-        asked = assignment, group.devices, group.method.state
-        states, lost = self._history.states_before(*asked)
+        """Return the devices' states before a round, fetching lost states from the server.
+
+        Returns None if the round closes before the download.
+        """
+        states, lost = self._history.states_before(assignment, group.devices, group.method.state)
+        if not lost:
+            return states
+
         for slot in lost:
             assert assignment.last_accepted is not None  # only stateful devices can lose a state
             device = group.devices[slot]
             logger.info("device %d: fetching its lost estimator state from the server", device)
-            if (state := await fetch_estimator_state(stream, group, assignment, slot)) is None:
+            state = await fetch_estimator_state(stream, group, assignment, slot)
+            if state is None:
                 return None
             self._history.recover(device, assignment.last_accepted[slot], state)
-        return self._history.states_before(*asked)[0] if lost else states
+
+        states, _ = self._history.states_before(assignment, group.devices, group.method.state)
+        return states
 
     def _compute(
         self, group: DeviceGroup, assignment: Assignment, before: DeviceStates
@@ -356,21 +449,47 @@ class Client:
         with self.slowdown.computing(steps):
             limited = within_budget(assignment, local, steps)
             payloads, after = device_messages(group, limited, before)
+
+        # Save before sending: the server may accept the reply even if the write fails here.
         if self._files is not None:
             after = self._files.stored(before, after)
-        # Save before sending: the server may accept the reply even if the write fails here.
-        asked = assignment, group.devices, group.method.state
-        self._history.add(*asked, before, after, checkpoints=self._checkpoints, payloads=payloads)
+        self._history.add(
+            assignment,
+            group.devices,
+            group.method.state,
+            before,
+            after,
+            checkpoints=self._checkpoints,
+            payloads=payloads,
+        )
         if self._files is not None and after:
             self._files.save(self._history)
+
         if self._committed:
             payloads = self._committed(group.devices, payloads, before, after)
-        if (evaluator := local.evaluator) is None:
+        if local.evaluator is None:
             return Computed(payloads)
-        round = assignment.round
-        model = assignment.model
-        buffers = assignment.buffers
-        own = {i: evaluator.round_metrics(i, round, model, buffers) for i in group.devices}
-        metrics = [own.get(device, {}) for device in self.devices]
-        report = encode_report(round, metrics) if any(metrics) else b""
+
+        metrics_by_device = {
+            device: local.evaluator.round_metrics(
+                device, assignment.round, assignment.model, assignment.buffers
+            )
+            for device in group.devices
+        }
+        metrics = [metrics_by_device.get(device, {}) for device in self.devices]
+        report = encode_report(assignment.round, metrics) if any(metrics) else b""
         return Computed(payloads, report, declines=bool(local.declined(group.devices)))
+
+
+def _run_identity(welcome: Welcome) -> Welcome:
+    """Blank the settings of a Welcome that may change when its run is resumed."""
+    # With [privacy], the number of rounds determines the noise, so it must not change.
+    rounds = welcome.rounds if welcome.privacy else 0
+    return replace(welcome, rounds=rounds, evaluation_every=1)
+
+
+def _with_evaluator(group: DeviceGroup, welcome: Welcome, own_data: OwnData) -> DeviceGroup:
+    """Return a group whose devices evaluate the model on their held-out samples."""
+    evaluator = HeldOutEvaluator(welcome.problem, own_data.held_out, welcome.evaluation_every)
+    local = replace(group.method.local, evaluator=evaluator)
+    return replace(group, method=replace(group.method, local=local))

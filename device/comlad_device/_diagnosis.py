@@ -23,8 +23,13 @@ from comlad_device._proxy import Proxy
 logger = logging.getLogger(__name__)
 
 _TIMEOUT_S = 3.0
+_DAY_S = 86400.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-_PERIOD = "valid from {:%Y-%m-%d %H:%M} to {:%Y-%m-%d %H:%M} UTC"
+
+# OpenSSL's X509_V_ERR_* codes, grouped by the advice that they need.
+_WRONG_DATES = (9, 10)
+_WRONG_PURPOSE_OR_NAME = (26, 62)
+_UNKNOWN_ISSUER = (7, 18, 19, 20, 21)
 
 _Connect = Callable[[], AbstractContextManager[socket.socket]]
 
@@ -39,6 +44,8 @@ class Cause(IntEnum):
 
 
 class Failure(NamedTuple):
+    """Why a connection failed; `reason` is written for the user."""
+
     cause: Cause
     reason: str
 
@@ -48,7 +55,9 @@ def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) 
     failure = _try_addresses(server, keys, proxy)
     if failure is None or proxy is None:
         return failure
-    bypass = f"no_proxy={split_address(server)[0]} bypasses it"
+
+    host, _ = split_address(server)
+    bypass = f"no_proxy={host} bypasses it"
     return Failure(failure.cause, f"through {proxy} ({bypass}): {failure.reason}")
 
 
@@ -66,17 +75,21 @@ async def warn_before_expiry(directory: Path) -> None:
             if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
                 message = "%s expires on %s UTC; renew it with comlad keys --sign or --renew"
                 logger.warning(message, directory / "cert.pem", f"{end:%Y-%m-%d %H:%M}")
-        await asyncio.sleep(86400.0)
+        await asyncio.sleep(_DAY_S)
 
 
 def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failure | None:
+    """Try each IP address of the server, or of its proxy; None as soon as one works."""
     context = _tls_context(keys)
     host, port = split_address(server if proxy is None else proxy.address)
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:  # UnicodeError: for example, two dots in a row
-        is_down = isinstance(error, OSError) and error.errno == socket.EAI_AGAIN
-        return Failure(Cause.ROUTE, f"unknown host {host}" + " (DNS is unreachable)" * is_down)
+        reason = f"unknown host {host}"
+        if isinstance(error, OSError) and error.errno == socket.EAI_AGAIN:
+            reason += " (DNS is unreachable)"
+        return Failure(Cause.ROUTE, reason)
+    addresses = [socket.getnameinfo(endpoint, _NUMERIC)[0] for *_, endpoint in resolved]
 
     @contextmanager
     def connect(address: str) -> Iterator[socket.socket]:
@@ -86,30 +99,33 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
             yield connection
 
     failures = []
-    for address in dict.fromkeys(socket.getnameinfo(each[4], _NUMERIC)[0] for each in found):
+    for address in dict.fromkeys(addresses):
         failure = _try_handshake(partial(connect, address), context, keys)
         if failure is None or failure.cause >= Cause.DATES:
             return failure
         place = "" if address == host else f" at {address}"
         failures.append(Failure(failure.cause, failure.reason + place))
-    reasons = ", ".join(each.reason for each in failures)
-    return Failure(max(each.cause for each in failures), reasons)
+
+    cause = max(failure.cause for failure in failures)
+    return Failure(cause, ", ".join(failure.reason for failure in failures))
 
 
 def _try_handshake(connect: _Connect, context: ssl.SSLContext, keys: Keys | None) -> Failure | None:
     try:
         # Try twice, because the server may have been shutting down during the first attempt.
-        closed = all(_first_byte(connect, context) == b"" for _ in range(2))
+        is_rejected = all(_first_byte(connect, context) == b"" for _ in range(2))
     except ssl.SSLCertVerificationError as error:
         return _explain_server_certificate(error, connect)
-    except OSError as error:
-        if not isinstance(error, ssl.SSLError) or isinstance(error, ssl.SSLEOFError):
-            return _explain_connection(error)
-        closed = "ALERT" in str(error.reason)  # non-gRPC servers refuse with a TLS alert
-        if not closed and keys is not None:
+    except ssl.SSLEOFError as error:
+        return _explain_connection(error)
+    except ssl.SSLError as error:
+        is_rejected = "ALERT" in str(error.reason)  # non-gRPC servers refuse with a TLS alert
+        if not is_rejected and keys is not None:
             reason = f"the server does not use TLS ({error.reason}); start it with --keys"
             return Failure(Cause.KEYS, reason)
-    return _explain_own_certificate(keys) if closed else None
+    except OSError as error:
+        return _explain_connection(error)
+    return _explain_own_certificate(keys) if is_rejected else None
 
 
 def _explain_connection(error: OSError) -> Failure:
@@ -147,33 +163,45 @@ def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
 
 
 def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _Connect) -> Failure:
-    match error.verify_code:  # OpenSSL's X509_V_ERR_* constants
-        case 9 | 10:
-            dates = "valid for a different period"
-            with suppress(OSError, ValueError), connect() as plain:
-                with _tls_context(None).wrap_socket(plain) as secure:
-                    pem = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
-                dates = _PERIOD.format(*_validity(pem.encode()))
-            return Failure(Cause.DATES, f"the server's certificate is {dates}, but {_now()}")
-        case 26 | 62:  # wrong purpose or wrong name
-            found = "is not a comlad server certificate; start it with the keys in server/"
-        case 7 | 18 | 19 | 20 | 21:
-            found = "was issued by a different CA; create all keys in one comlad keys directory"
-        case _:
-            found = f"was rejected ({error.verify_message})"
-    return Failure(Cause.KEYS, f"the server's certificate {found}")
+    if error.verify_code in _WRONG_DATES:
+        period = _server_period(connect)
+        return Failure(Cause.DATES, f"the server's certificate is {period}, but {_now()}")
+
+    if error.verify_code in _WRONG_PURPOSE_OR_NAME:
+        problem = "is not a comlad server certificate; start it with the keys in server/"
+    elif error.verify_code in _UNKNOWN_ISSUER:
+        problem = "was issued by a different CA; create all keys in one comlad keys directory"
+    else:
+        problem = f"was rejected ({error.verify_message})"
+    return Failure(Cause.KEYS, f"the server's certificate {problem}")
+
+
+def _server_period(connect: _Connect) -> str:
+    """Fetch the server's certificate without verifying it, and describe its validity period."""
+    with suppress(OSError, ValueError), connect() as plain:
+        with _tls_context(None).wrap_socket(plain) as secure:
+            pem = ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"")
+        start, end = _validity(pem.encode())
+        return _describe_period(start, end)
+    return "valid for a different period"
 
 
 def _explain_own_certificate(keys: Keys | None) -> Failure:
     """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
         return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
+
     start, end = _validity(keys.certificate)
     file = keys.directory / "cert.pem"
-    dates = f"{_PERIOD.format(start, end)}; {_now()}"
+    dates = f"{_describe_period(start, end)}; {_now()}"
     fix = "check the server's clock, and that this is a device or watcher certificate"
     reason = f"the server rejected {file} ({dates}); {fix} from the server's CA"
-    return Failure(Cause.DATES if datetime.now(UTC) < start else Cause.KEYS, reason)
+    cause = Cause.DATES if datetime.now(UTC) < start else Cause.KEYS
+    return Failure(cause, reason)
+
+
+def _describe_period(start: datetime, end: datetime) -> str:
+    return f"valid from {start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC"
 
 
 def _validity(pem: bytes) -> tuple[datetime, datetime]:

@@ -11,7 +11,7 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import grpc.aio
 from threadpoolctl import threadpool_limits
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 _MAX_CACHE_BYTES = 2**32
 _MIN_FILE_BYTES = 2**20
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
-_FILE_NAME = re.compile(r"[0-9a-f]{64}-([0-9]+)")
+_FILE_NAME = re.compile(r"[0-9a-f]{64}-(?P<size>[0-9]+)")
 
 _SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "experiment.toml"
 
@@ -39,8 +39,10 @@ _SAVED_FILES = "model.npy", "buffers.npy", "model.json", "model.safetensors", "e
 class Datasets:
     """Provides the dataset of a run from memory, from the disk cache or from the server.
 
-    `cache` is the cache directory, "auto" for the XDG one, or None. If it fails, a warning is
-    logged and downloads continue in memory. `what` names the download in log messages.
+    Args:
+        cache: The cache directory, "auto" for the XDG cache directory, or None for no cache. If the
+            cache fails, a warning is logged and downloads continue in memory.
+        what: The name of the download in log messages.
     """
 
     def __init__(self, cache: Path | Literal["auto"] | None = None, what: str = "dataset") -> None:
@@ -60,34 +62,42 @@ class Datasets:
             AioRpcError: The download failed. The next call continues it.
             MessageError: The server's dataset is malformed or does not match its digest.
         """
-        size, digest = announced
-        if not _FILE_NAME.fullmatch(name := f"{digest.hex()}-{size}"):
+        name = f"{announced.sha256.hex()}-{announced.size}"
+        if not _FILE_NAME.fullmatch(name):
             raise MessageError("the dataset's digest is not a SHA-256", key="dataset_sha256")
         if name != self._name:
             self._name = name
             self._file = None
             self._received = bytearray()
             self._arrays = None
+
         while self._arrays is None:
-            if size and not self._received:
-                self._open(size)
-            if 0 < (offset := len(self._received)) < size:
-                text = "continuing the %s at %.2f of %.2f MB"
-                logger.info(text, self._what, offset / 1e6, size / 1e6)
-            if offset < size:
-                async for chunk in fetch_dataset(channel, token, announced, offset, self._what):
-                    self._received += chunk
-                    self._save()
+            if announced.size and not self._received:
+                self._open(announced.size)
+            offset = len(self._received)
+            if offset < announced.size:
+                await self._fetch_rest(channel, token, announced, offset)
+
             data = bytes(self._received)
             self._received = bytearray()
             try:
-                self._arrays = decode_dataset(data, digest)
+                self._arrays = decode_dataset(data, announced.sha256)
             except MessageError:
                 self._discard()
-                if not offset:  # all bytes came from this server
+                if offset == 0:  # all bytes came from this server
                     raise
                 logger.warning("the saved dataset is corrupt; downloading it again")
         return self._arrays
+
+    async def _fetch_rest(
+        self, channel: grpc.aio.Channel, token: bytes, announced: DatasetDigest, offset: int
+    ) -> None:
+        if offset > 0:
+            text = "continuing the %s at %.2f of %.2f MB"
+            logger.info(text, self._what, offset / 1e6, announced.size / 1e6)
+        async for chunk in fetch_dataset(channel, token, announced, offset, self._what):
+            self._received += chunk
+            self._save()
 
     def _open(self, size: int) -> None:
         """Read the cached bytes, and make room for the remaining ones."""
@@ -99,11 +109,13 @@ class Datasets:
                 return
             if size > _MAX_CACHE_BYTES:
                 raise OSError(f"it exceeds the cache's limit of {_MAX_CACHE_BYTES} bytes")
-            self._cache.mkdir(0o700, parents=True, exist_ok=True)
+
+            self._cache.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._file = self._cache / self._name
             flags = os.O_RDONLY | os.O_CREAT | _NO_FOLLOW
             with os.fdopen(os.open(self._file, flags, 0o600), "rb") as file:
                 self._received += file.read(size)
+
             with suppress(OSError):  # a read-only cache can still be read
                 os.utime(self._file)
             _evict(self._cache, keep=self._file)
@@ -116,7 +128,8 @@ class Datasets:
             return
         try:
             with os.fdopen(os.open(self._file, os.O_WRONLY | _NO_FOLLOW), "wb") as file:
-                file.write(self._received[file.seek(0, os.SEEK_END) :])
+                saved_bytes = file.seek(0, os.SEEK_END)
+                file.write(self._received[saved_bytes:])
         except FileNotFoundError:
             pass  # another process has evicted it
         except OSError as error:
@@ -134,29 +147,49 @@ class Datasets:
             self._disable(error)
 
     def _disable(self, error: Exception) -> None:
-        self._cache = self._file = None
+        self._cache = None
+        self._file = None
         message = f"cannot cache the dataset ({error}), so a restart would download it again"
         logger.warning("%s; pass a writable directory with --cache, or --cache none", message)
 
 
+class _CachedFile(NamedTuple):
+    """A file in the cache. Files that compare greater are evicted last."""
+
+    is_in_use: bool
+    last_used_ns: int
+    size: int  # once its download is complete
+    path: Path
+
+
 def _evict(directory: Path, keep: Path) -> None:
-    """Delete the least recently used datasets until the others fit, once they are complete."""
+    """Delete the least recently used datasets until the remaining ones fit in the cache."""
     files = []
     for path in directory.iterdir():
-        if match := _FILE_NAME.fullmatch(path.name):
-            with suppress(FileNotFoundError):
-                size = max(int(match[1]), _MIN_FILE_BYTES)
-                files.append((path == keep, path.stat().st_mtime_ns, size, path))
+        match = _FILE_NAME.fullmatch(path.name)
+        if match is None:
+            continue
+        with suppress(FileNotFoundError):
+            file = _CachedFile(
+                is_in_use=path == keep,
+                last_used_ns=path.stat().st_mtime_ns,
+                size=max(int(match["size"]), _MIN_FILE_BYTES),
+                path=path,
+            )
+            files.append(file)
+
     total = 0
-    for *_, size, path in sorted(files, reverse=True):
-        if (total := total + size) > _MAX_CACHE_BYTES:
-            path.unlink(missing_ok=True)
+    for file in sorted(files, reverse=True):
+        total += file.size
+        if total > _MAX_CACHE_BYTES:
+            file.path.unlink(missing_ok=True)
 
 
 class FinalModelRequest:
     """A device process's request for the final model; `directory` is the value of --save.
 
-    Raises ConfigError if the directory is not writable, or already contains a model.
+    Raises:
+        ConfigError: The directory is not writable, or already contains a model.
     """
 
     def __init__(self, directory: Path | None = None) -> None:
@@ -166,12 +199,16 @@ class FinalModelRequest:
         self._download = Datasets(what="final model")  # survives a reconnection
         if directory is None:
             return
+
         with writing(directory, "--save"):
             directory.mkdir(parents=True, exist_ok=True)
             if not os.access(directory, os.W_OK):
                 raise PermissionError("permission denied")
-        if found := [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]:
-            message = f"{directory} already contains {', '.join(found)}; choose a different --save"
+
+        existing = [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]
+        if existing:
+            names = ", ".join(existing)
+            message = f"{directory} already contains {names}; choose a different --save"
             raise ConfigError(message, key="--save", code="exists")
 
     async def receive(
@@ -181,7 +218,9 @@ class FinalModelRequest:
         if self.rounds != offer.rounds:
             digest = DatasetDigest(offer.size, offer.sha256)
             arrays = await self._download.get(stream.channel, stream.token, digest)
-            self._report = await asyncio.to_thread(self._use, offer.rounds, arrays, welcome, local)
+            self._report = await asyncio.to_thread(
+                self._save_and_evaluate, offer.rounds, arrays, welcome, local
+            )
             self.rounds = offer.rounds
         await stream.write([self._report])
 
@@ -191,15 +230,25 @@ class FinalModelRequest:
             reason = "the run has ended, and the server no longer sends its final model"
             raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
 
-    def _use(self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate) -> bytes:
+    def _save_and_evaluate(
+        self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate
+    ) -> bytes:
+        """Return the encoded Report with each device's metrics of the final model."""
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         model, buffers, description = decode_final_model(arrays, local.objective)
-        if (directory := self.directory) is not None:
+        if self.directory is not None:
             write_model_directory(
-                directory, welcome.problem, local.objective, model, buffers, description=description
+                self.directory,
+                welcome.problem,
+                local.objective,
+                model,
+                buffers,
+                description=description,
             )
-            logger.info("saved the final model in %s", directory)
-        evaluator = local.evaluator
-        ids = welcome.devices
-        metrics = [evaluator.final_metrics(i, model, buffers) for i in ids] if evaluator else []
+            logger.info("saved the final model in %s", self.directory)
+
+        metrics = []
+        if local.evaluator is not None:
+            for device in welcome.devices:
+                metrics.append(local.evaluator.final_metrics(device, model, buffers))
         return encode_report(rounds, metrics)

@@ -44,9 +44,11 @@ class Entry(Validated):
 
     @property
     def mu_squared(self) -> float:
+        """µ² = T/σ², the run's cost in Gaussian differential privacy; it adds up over runs."""
         return self.rounds / (self.noise * self.noise)
 
     def line(self) -> bytes:
+        """Encode the entry as JSON, padded to the fixed length of a line."""
         text = json.dumps({**asdict(self), "mu_squared": self.mu_squared})
         return f"{text:{_LINE_BYTES - 1}}\n".encode()
 
@@ -68,8 +70,10 @@ class Ledger:
         self._current: int | None = None  # the line of the current run
         self._planned = 0  # the planned number of rounds of the current run
         self._ahead = 0  # rounds reserved on disk but not yet counted in `_entries`
+
+        flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
         with self._writing(), ExitStack() as on_error:
-            self._file = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+            self._file = os.open(path, flags, 0o600)
             on_error.callback(os.close, self._file)
             if not path.is_file():
                 raise self._error("is not a regular file", "unwritable")
@@ -80,6 +84,7 @@ class Ledger:
             self._entries = self._read()
             sync_directory(path.resolve().parent)
             self._open_files = on_error.pop_all()
+
         if not self._entries:  # a mistyped or relative path would silently reset the budget
             message = "%s is a new ledger; make sure that this data does not already have one"
             logger.warning(message, path.absolute())
@@ -101,21 +106,28 @@ class Ledger:
     def join(self, run: Entry, rounds: int) -> None:
         """Start or rejoin a run; raise ConfigError if its remaining rounds exceed the budget."""
         self.settle()
-        entries = self._entries
+
+        line = len(self._entries)
         # Reuse a line with no rounds, so that a hostile server cannot fill the disk with them.
-        line = len(entries) - bool(entries and not entries[-1].rounds)
-        for i, entry in enumerate(entries):
-            if (entry.run, entry.noise, entry.finished) == (run.run, run.noise, False):
-                line = i
+        if self._entries and self._entries[-1].rounds == 0:
+            line -= 1
+        for index, entry in enumerate(self._entries):
+            is_same_run = entry.run == run.run and entry.noise == run.noise
+            if is_same_run and not entry.finished:
+                line = index
                 run = replace(run, started=entry.started, rounds=entry.rounds)
-        needed = replace(run, rounds=max(rounds - run.rounds, 1)).mu_squared
-        if (total := self._spent + needed) > self._budget:
+
+        remaining_rounds = max(rounds - run.rounds, 1)
+        needed = replace(run, rounds=remaining_rounds).mu_squared
+        total = self._spent + needed
+        if total > self._budget:
             raise ConfigError(
                 f"this run needs epsilon = {self._epsilon(needed):.4g}, and {self.epsilon:.4g} is "
                 f"already spent; the total of {self._epsilon(total):.4g} at delta = {self.delta:g} "
                 f"exceeds --max-epsilon {self.max_epsilon:g}, so no updates are sent",
                 key="--max-epsilon",
             )
+
         self._write(line, run)
         self._current = line
         self._planned = rounds
@@ -130,16 +142,24 @@ class Ledger:
                 f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}",
                 key="--max-epsilon",
             )
+
         run = replace(run, rounds=run.rounds + 1)
         if self._ahead:
             self._check_file()
-            self._entries[self._current], self._ahead = run, self._ahead - 1
+            self._entries[self._current] = run
+            self._ahead -= 1
         else:
-            # A crash forfeits the reservation, so reserve only budget that this run does not need.
-            left = self._planned - run.rounds
-            spare = (self._budget - self._spent) * run.noise**2 - 1 - left
-            self._write(self._current, run, max(int(min(_AHEAD * self._planned, left, spare)), 0))
+            self._write(self._current, run, ahead=self._rounds_to_reserve(run))
         return run.rounds
+
+    def _rounds_to_reserve(self, run: Entry) -> int:
+        """How many rounds to reserve; `run` includes a new round that `_spent` does not yet."""
+        remaining = self._planned - run.rounds
+        affordable = (self._budget - self._spent) * run.noise**2 - 1
+        # A crash forfeits the reservation, so reserve only budget that this run does not need.
+        spare = affordable - remaining
+        reserved = int(min(_AHEAD * self._planned, remaining, spare))
+        return max(reserved, 0)
 
     def finish(self) -> None:
         """Mark the current run as finished, so that repeating the experiment starts a new run."""
@@ -158,22 +178,21 @@ class Ledger:
     def _read(self) -> list[Entry]:
         with open(self._file, "rb", closefd=False) as file:
             lines = file.readlines()
+
         entries = []
-        for number, line in enumerate(lines, 1):
-            with suppress(ArithmeticError, ConfigError, KeyError, TypeError, ValueError):
-                table = json.loads(line)
-                del table["mu_squared"]
-                # Re-encoding checks that σ, the rounds and µ² agree, which detects a changed digit.
-                if (entry := read_fields(Entry, table)).line() == line:
-                    entries.append(entry)
-            if len(entries) < number:
+        for number, line in enumerate(lines, start=1):
+            entry = _parse_entry(line)
+            if entry is None:
                 raise self._error(f"is corrupt or was edited at line {number}", "unreadable")
+            entries.append(entry)
         return entries
 
     def _write(self, line: int, entry: Entry, ahead: int = 0) -> None:
+        """Overwrite or append a line, with `ahead` additional rounds reserved on disk."""
         self._ahead = 0  # if the write fails, assume that nothing is reserved
         data = replace(entry, rounds=entry.rounds + ahead).line()
         assert len(data) == _LINE_BYTES
+
         self._check_file()
         with self._writing():
             os.lseek(self._file, line * _LINE_BYTES, os.SEEK_SET)
@@ -181,7 +200,11 @@ class Ledger:
                 os.ftruncate(self._file, len(self._entries) * _LINE_BYTES)
                 raise self._error("cannot be written (the disk is full)", "unwritable")
             os.fsync(self._file)
-        self._entries[line : line + 1] = [entry]
+
+        if line < len(self._entries):
+            self._entries[line] = entry
+        else:
+            self._entries.append(entry)
         self._ahead = ahead
 
     def _check_file(self) -> None:
@@ -199,3 +222,15 @@ class Ledger:
     def _error(self, problem: str, code: ErrorCode) -> ConfigError:
         message = f"the ledger {self._path} {problem}, so no updates are sent"
         return ConfigError(message, key="--ledger", code=code)
+
+
+def _parse_entry(line: bytes) -> Entry | None:
+    """Decode a line of the ledger; None if it is corrupt."""
+    try:
+        table = json.loads(line)
+        del table["mu_squared"]
+        entry = read_fields(Entry, table)
+        # Re-encoding checks that σ, the rounds and µ² agree, which detects a changed digit.
+        return entry if entry.line() == line else None
+    except (ArithmeticError, ConfigError, KeyError, TypeError, ValueError):
+        return None

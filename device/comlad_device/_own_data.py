@@ -28,7 +28,11 @@ logger = logging.getLogger(__name__)
 
 
 class OwnData:
-    """The local data of the devices in this process; `source` is the value of --data."""
+    """The local data of the devices in this process; `source` is the value of --data.
+
+    Raises:
+        ConfigError: The data cannot be read, or --data or --report conflicts with the experiment.
+    """
 
     def __init__(
         self, welcome: Welcome, source: str | None, attack: Attack | None, reports: bool
@@ -37,6 +41,7 @@ class OwnData:
         self.held_out: dict[int, Arrays] = {}  # by device ID
         self._reports = reports
         self._unscaled: dict[int, Samples] = {}  # kept until all column scales are known
+
         if not is_on_devices(welcome.problem):
             if source is not None or reports:
                 option = "--report" if source is None else "--data"
@@ -46,19 +51,25 @@ class OwnData:
         if source is None:
             message = "--data is required: in this experiment, each device has its own data"
             raise ConfigError(message, key="--data", code="missing")
+
         is_omniscient = getattr(attack, "uses_honest_vectors", False)
         devices = tuple(range(welcome.device_count)) if is_omniscient else welcome.devices
-        private = attack is None and welcome.privacy is not None and welcome.privacy.is_protected
-        why = "an omniscient attack needs the data of every device:"
-        with error_context(why) if is_omniscient else nullcontext():
+        is_protected = welcome.privacy is not None and welcome.privacy.is_protected
+        private = is_protected and attack is None
+        context = "an omniscient attack needs the data of every device:"
+        with error_context(context) if is_omniscient else nullcontext():
             self._unscaled = read_device_samples(welcome.problem, source, devices, private=private)
-        for device, own in self._unscaled.items():
-            if own.is_empty is not None and own.is_empty.any():
+
+        for device, samples in self._unscaled.items():
+            if samples.is_empty is not None and samples.is_empty.any():
                 logger.warning(
                     "device %d: ignoring %d of %d samples with an unknown class in %r or a "
                     "non-numeric value, starting with sample %d",
-                    *(device, own.is_empty.sum(), len(own.labels), welcome.problem.label),
-                    own.is_empty.argmax() + 1,
+                    device,
+                    samples.is_empty.sum(),
+                    len(samples.labels),
+                    welcome.problem.label,
+                    samples.is_empty.argmax() + 1,
                 )
         for warning in device_column_warnings(welcome.problem, self._unscaled):
             logger.warning("%s", warning)

@@ -21,15 +21,24 @@ def within_budget(
     settings = local.settings
     if settings.budget_s is None:
         return assignment
-    devices, load = assignment.task_subsets(local.coding).shape
-    # Plain steps train on one subset after another, and an optimizer on all of them at once.
-    passes = ceil(devices / local.objective.threads) * (1 if settings.optimizer else load)
-    steps = [_TimedSteps(most, settings.budget_s / passes, clock) for _ in range(devices)]
+
+    devices, subsets_per_device = assignment.task_subsets(local.coding).shape
+    # The budget is divided among the training passes that run one after another.
+    passes = ceil(devices / local.objective.threads)
+    if not settings.optimizer:
+        # Plain steps train on one subset after another, and an optimizer on all of them at once.
+        passes *= subsets_per_device
+
+    seconds = settings.budget_s / passes
+    steps = [_TimedSteps(most, seconds, clock) for _ in range(devices)]
     return replace(assignment, steps=steps)
 
 
 class _TimedSteps:
-    """Implements `Steps`: stops before the first step that is expected to end too late."""
+    """Implements `Steps`: stops before the first step that is expected to end after the deadline.
+
+    Only the first pass is timed. Later passes take the same number of steps.
+    """
 
     def __init__(self, count: int, seconds: float, clock: _Clock) -> None:
         self._count = count
@@ -40,10 +49,11 @@ class _TimedSteps:
     def __iter__(self) -> Iterator[int]:
         started = self._clock()
         for step in range(self._count):
-            may_stop = step and not self._is_measured
-            if may_stop and (self._clock() - started) / step * (step + 1) > self._seconds:
-                self._count = step
-                break
+            if step > 0 and not self._is_measured:
+                seconds_per_step = (self._clock() - started) / step
+                if seconds_per_step * (step + 1) > self._seconds:
+                    self._count = step
+                    break
             yield step
         self._is_measured = True
 
@@ -53,7 +63,12 @@ class _TimedSteps:
 
 @dataclass(frozen=True, slots=True)
 class Slowdown:
-    """The shortest time for a local step, which varies by up to ± `jitter` of it in each round."""
+    """Emulates slower hardware.
+
+    Attributes:
+        step_seconds: The shortest time that a local step takes.
+        jitter: The fraction by which that time varies at random in each round, from 0 to 1.
+    """
 
     step_seconds: float = 0.0
     jitter: float = 0.0
@@ -69,5 +84,6 @@ class Slowdown:
         factor = 1 + self.jitter * random.uniform(-1, 1)
         end = time.monotonic() + steps * self.step_seconds * factor
         yield
-        if (rest := end - time.monotonic()) > 0:
-            time.sleep(rest)
+        remaining = end - time.monotonic()
+        if remaining > 0:
+            time.sleep(remaining)

@@ -36,14 +36,22 @@ _LONG_COMPUTATION_S = 0.5
 _WORKING_S = 10.0  # the interval between Working messages
 
 
+class _StartedReply(NamedTuple):
+    assignment: Assignment
+    computation: asyncio.Future[Computed]
+
+
 class PendingReply:
+    """The reply to the latest round, from the start of its computation until `discard`."""
+
     def __init__(self) -> None:
-        self._reply: tuple[Assignment, asyncio.Future[Computed]] | None = None
+        self._reply: _StartedReply | None = None
         self._seconds: dict[bool, float] = {}  # of the last computation, by `full_round`
 
     @property
     def plan_id(self) -> int | None:
-        return None if self._reply is None else self._reply[0].plan_id
+        """The plan that the reply answers; None if there is no reply."""
+        return None if self._reply is None else self._reply.assignment.plan_id
 
     def start(
         self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
@@ -51,7 +59,8 @@ class PendingReply:
         """Start a reply after `discard`. If it `may_block`, it always runs in a thread."""
         loop = asyncio.get_running_loop()
         is_full = assignment.full_round
-        in_thread = may_block or self._seconds.get(is_full, math.inf) > _LONG_COMPUTATION_S
+        previous_seconds = self._seconds.get(is_full, math.inf)
+        in_thread = may_block or previous_seconds > _LONG_COMPUTATION_S
 
         def timed() -> Computed:
             if in_thread:
@@ -63,45 +72,55 @@ class PendingReply:
             return result
 
         if in_thread:
-            payloads = loop.run_in_executor(None, timed)
+            computation = loop.run_in_executor(None, timed)
         else:
-            payloads = loop.create_future()
-            payloads.set_result(timed())
-        self._reply = replace(assignment, model=np.empty(0)), payloads  # lets the model be freed
+            computation = loop.create_future()
+            computation.set_result(timed())
+
+        without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
+        self._reply = _StartedReply(without_model, computation)
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
         assert self._reply is not None
-        assignment, payloads = self._reply
-        while not payloads.done():
-            events: list[asyncio.Future[Any]] = [payloads, stream.ended]
+        assignment, computation = self._reply
+        while not computation.done():
+            events: list[asyncio.Future[Any]] = [computation, stream.ended]
             await asyncio.wait(events, timeout=_WORKING_S, return_when=asyncio.FIRST_COMPLETED)
             if stream.ended.done():
                 return
-            if not payloads.done():
+            if not computation.done():
                 await stream.write([WORKING])
-        if payloads.exception() is not None:
+
+        if computation.exception() is not None:
             self._reply = None  # so that `discard` does not raise it again
-        result, report, declines = payloads.result()
-        if report and not offset:  # otherwise the server already has it
-            await stream.write([report])
-        if declines:
+        computed = computation.result()
+
+        if computed.report and offset == 0:  # otherwise the server already has it
+            await stream.write([computed.report])
+        if computed.declines:
             await stream.write([DECLINED])
         try:
-            await stream.write(_logged(reply_messages(assignment, result, offset), result, offset))
+            messages = reply_messages(assignment, computed.payloads, offset)
+            await stream.write(_logged(messages, computed.payloads, offset))
         except ValueError as error:  # the server has asked for an offset beyond the end
             raise MessageError(f"Welcome.resume: {error}", key="offset") from error
 
     async def discard(self) -> None:
         """Forget the reply. A computation cannot be interrupted, so this waits for its end."""
         if self._reply is not None:
-            (_, payloads) = self._reply
+            computation = self._reply.computation
             self._reply = None
-            await payloads
+            await computation
 
 
 def _logged(messages: Iterator[bytes], payloads: _Payloads, offset: int) -> Iterator[bytes]:
-    total = sum(len(each.value_bytes) + len(each.index_bytes) for each in payloads if each)
+    """Yield the messages of a reply, and log the progress of its upload."""
+    total = 0
+    for payload in payloads:
+        if payload:
+            total += len(payload.value_bytes) + len(payload.index_bytes)
+
     log = TransferLog("uploading the reply", total, offset)
     for message in messages:
         yield message

@@ -5,6 +5,7 @@ join and stay. No refusal may therefore depend on a record's values. The record 
 """
 
 import logging
+import math
 import os
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -29,6 +30,7 @@ from comlad_device._ledger import Entry, Ledger
 logger = logging.getLogger(__name__)
 
 _BLOCK = 4096  # the number of Box-Muller pairs that are drawn at a time
+_DRAWS = 4  # the number of normal draws that are summed for each value of the noise
 
 
 def check_privacy(
@@ -39,12 +41,14 @@ def check_privacy(
     `simulates` is --simulate-privacy, and `reports` is --report. An attacker protects no data.
     """
     privacy = welcome.privacy
-    if ledger is not None and not (privacy and privacy.is_protected):
-        found = "has no [privacy]" if privacy is None else "only simulates [privacy]"
-        message = f"--ledger requires a protected run, but the server's experiment {found}"
+    is_protected = privacy is not None and privacy.is_protected
+    if ledger is not None and not is_protected:
+        problem = "has no [privacy]" if privacy is None else "only simulates [privacy]"
+        message = f"--ledger requires a protected run, but the server's experiment {problem}"
         raise ConfigError(message, key="--ledger", code="conflict")
     if privacy is None:
         return
+
     with error_context("the server's experiment:"):
         welcome.check_compatibility(attack)
         privacy.check_problem(welcome.problem)
@@ -52,7 +56,8 @@ def check_privacy(
         raise ConfigError(NO_REPORTS, key="--report", code="conflict")
     if ledger is not None:
         return
-    if attack is None and privacy.is_protected:
+
+    if attack is None and is_protected:
         message = "this run uses [privacy], which requires --ledger FILE and --max-epsilon E"
         raise ConfigError(message, key="--ledger", code="missing")
     if attack is None and is_on_devices(welcome.problem) and not simulates:
@@ -74,17 +79,30 @@ def protected_group(
     records = arrays["sizes"][list(welcome.devices)].tolist()
     check_delta(privacy.delta, records)
     check_delta(ledger.delta, records, "--delta")
-    run = sha256(repr(replace(welcome, evaluation_every=1)).encode()).hexdigest()[:16]
-    now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
-    entry = Entry(run, now, privacy.sigma(rounds), privacy.clip, sum(records))
+
+    settings = repr(replace(welcome, evaluation_every=1))
+    entry = Entry(
+        run=sha256(settings.encode()).hexdigest()[:16],
+        started=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+        noise=privacy.sigma(rounds),
+        clip=privacy.clip,
+        records=sum(records),
+    )
     ledger.join(entry, rounds)
+
     spent = f"; {ledger.epsilon:.4g} of {ledger.max_epsilon:g} already spent"
     for line in privacy.describe(rounds, welcome.dimension, welcome.device_count, records, spent):
         logger.info("privacy: %s", line)
     for warning in privacy.warnings():
         logger.warning("%s", warning)
-    clips = np.where(arrays["is_empty"], 0, privacy.clip)
-    mechanism = _ProtectedMechanism(group, clips, entry.clip * entry.noise, ledger, rounds)
+
+    mechanism = _ProtectedMechanism(
+        _group=group,
+        _clips=np.where(arrays["is_empty"], 0, privacy.clip),
+        _noise_std=entry.clip * entry.noise,
+        _ledger=ledger,
+        _rounds=rounds,
+    )
     sealed = _WithoutRecords(group.method.local.objective)
     return replace(group, method=with_noise(group.method, mechanism, sealed))
 
@@ -95,15 +113,19 @@ def secret_noise(count: int) -> NDArray[np.float64]:
     Each is half the sum of four draws. A single draw can take so few floating-point values that it
     could be separated from the number it is added to (Holohan and Braghin, arXiv 2107.10138).
     """
-    noise = np.empty((2, (count + 1) // 2))
-    for start in range(0, noise.shape[1], _BLOCK):
+    pairs = (count + 1) // 2
+    noise = np.empty((2, pairs))
+    for start in range(0, pairs, _BLOCK):
         block = noise[:, start : start + _BLOCK]
-        bits = np.frombuffer(os.urandom(32 * block.size), np.uint64).reshape(2, 4, -1)
-        uniform = (bits >> np.uint64(11)) * 2.0**-53
+        random_bytes = os.urandom(8 * _DRAWS * block.size)
+        bits = np.frombuffer(random_bytes, np.uint64).reshape(2, _DRAWS, -1)
+        uniform = (bits >> np.uint64(11)) * 2.0**-53  # the top 53 bits, as a float in [0, 1)
+
         radii = np.sqrt(-2 * np.log(1 - uniform[0]))
         angles = 2 * np.pi * uniform[1]
-        block[:] = (radii * np.cos(angles)).sum(axis=0), (radii * np.sin(angles)).sum(axis=0)
-    return noise.ravel()[:count] / 2
+        block[0] = (radii * np.cos(angles)).sum(axis=0)
+        block[1] = (radii * np.sin(angles)).sum(axis=0)
+    return noise.ravel()[:count] / math.sqrt(_DRAWS)
 
 
 @dataclass(eq=False, repr=False)
@@ -119,26 +141,35 @@ class _ProtectedMechanism:
     _vectors: NDArray[Any] = field(init=False)
 
     def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
-        round = batch.round
         model = batch.model
         subsets = batch.subsets[:, 0]
-        asked = subsets.tolist()
+        requested = subsets.tolist()
+
         # One entry covers all devices of the process only if no record is in two vectors.
-        if len({*asked}.intersection(self._group.devices)) < len(asked):
-            reason = f"each device must compute only its own subset, but got subsets {asked[:20]}"
+        distinct_own_subsets = set(requested).intersection(self._group.devices)
+        if len(distinct_own_subsets) < len(requested):
+            shown = requested[:20]
+            reason = f"each device must compute only its own subset, but got subsets {shown}"
             raise MessageError(reason, key="tasks", code="unexpected")
-        if (request := (round, asked, model.tobytes())) != self._request:
-            if self._ledger.spend() == self._rounds + 1:
-                logger.warning(
-                    "privacy: the server requested more than the planned %d rounds, possibly after "
-                    "a restart; the run exceeds its epsilon and continues up to --max-epsilon",
-                    self._rounds,
-                )
-            noise = self._noise_std * secret_noise(len(asked) * len(model)).reshape(len(asked), -1)
-            records = self._group.method.local.objective
-            self._vectors = noisy_gradients(records, model, subsets, self._clips, noise)
+
+        request = (batch.round, requested, model.tobytes())
+        if request != self._request:
+            self._spend_round()
+            shape = (len(requested), -1)
+            noise = self._noise_std * secret_noise(len(requested) * len(model)).reshape(shape)
+            with_records = self._group.method.local.objective
+            self._vectors = noisy_gradients(with_records, model, subsets, self._clips, noise)
             self._request = request
         return self._vectors.copy()
+
+    def _spend_round(self) -> None:
+        spent_rounds = self._ledger.spend()
+        if spent_rounds == self._rounds + 1:
+            logger.warning(
+                "privacy: the server requested more than the planned %d rounds, possibly after "
+                "a restart; the run exceeds its epsilon and continues up to --max-epsilon",
+                self._rounds,
+            )
 
 
 class _WithoutRecords(Objective):

@@ -22,6 +22,8 @@ _MAX_RESPONSE_BYTES = 2**14
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
+    """An HTTP proxy that an environment variable configures."""
+
     variable: str  # the environment variable that names it
     address: str  # HOST:PORT
     credentials: str = field(default="", repr=False)  # USER:PASSWORD, percent-encoded
@@ -32,7 +34,9 @@ class Proxy:
     @property
     def url(self) -> str:
         """The URL, including the password."""
-        return f"http://{self.credentials}{'@' if self.credentials else ''}{self.address}"
+        if self.credentials:
+            return f"http://{self.credentials}@{self.address}"
+        return f"http://{self.address}"
 
     def open_tunnel(self, connection: socket.socket, server: str) -> None:
         """Request a tunnel to HOST:PORT (RFC 9110, section 9.3.6); raise OSError if refused."""
@@ -40,14 +44,19 @@ class Proxy:
         if self.credentials:
             encoded = b64encode(unquote(self.credentials).encode()).decode()
             lines.append(f"Proxy-Authorization: Basic {encoded}")
-        connection.sendall("\r\n".join([*lines, "", ""]).encode())
+        request = "\r\n".join(lines) + "\r\n\r\n"
+        connection.sendall(request.encode())
+
         # Read byte by byte: http.client would also consume the server's first bytes.
         response = b""
         while not response.endswith(b"\r\n\r\n") and len(response) < _MAX_RESPONSE_BYTES:
-            if not (byte := connection.recv(1)):
+            byte = connection.recv(1)
+            if not byte:
                 break
             response += byte
-        if not (match := re.match(rb"HTTP/1\.\d (\d{3}[ -~]{0,80})", response)):
+
+        match = re.match(rb"HTTP/1\.\d (\d{3}[ -~]{0,80})", response)
+        if match is None:
             raise ConnectionError("the response is not from an HTTP proxy")
         status = match[1].decode()
         if status.startswith(("401", "407")):
@@ -59,16 +68,20 @@ class Proxy:
 
 def proxy_for(server: str) -> Proxy | None:
     """The proxy for HOST:PORT; None for loopback, hosts in no_proxy, and non-http proxies."""
-    (variable, url) = _first_set(_PROXIES)
-    (_, exceptions) = _first_set(_EXCEPTIONS)
+    variable, url = _first_set(_PROXIES)
+    _, exceptions = _first_set(_EXCEPTIONS)
     host = split_address(server)[0].lower()
     is_excepted = any(_matches(host, entry.strip()) for entry in exceptions.lower().split(","))
     if not url or is_loopback(server) or is_excepted:
         return None
+
+    if "://" not in url:
+        url = f"http://{url}"
     try:
-        parts = urlsplit(url if "://" in url else f"http://{url}")
+        parts = urlsplit(url)
         credentials, _, address = parts.netloc.rpartition("@")
-        address = address if parts.port else f"{address}:80"
+        if not parts.port:
+            address += ":80"
     except ValueError:  # the exception's text may contain the password
         message = f"{variable} must have the form http://[USER:PASSWORD@]HOST:PORT"
         raise ConfigError(message, key=variable) from None
@@ -76,7 +89,11 @@ def proxy_for(server: str) -> Proxy | None:
 
 
 def _first_set(variables: tuple[str, ...]) -> tuple[str, str]:
-    return next(((name, os.environ[name]) for name in variables if name in os.environ), ("", ""))
+    """The name and value of the first environment variable that is set, or two empty strings."""
+    for name in variables:
+        if name in os.environ:
+            return name, os.environ[name]
+    return "", ""
 
 
 def _matches(host: str, entry: str) -> bool:

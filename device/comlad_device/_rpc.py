@@ -24,15 +24,20 @@ logger = logging.getLogger(__name__)
 _Call = grpc.aio.StreamStreamCall[bytes, bytes]
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 
-_STATUS_POLLS, _STATUS_POLL_S = 50, 0.01  # the wait for the server's status after a failed write
+# How often and at what interval to check for the server's status after a failed write.
+_STATUS_POLLS = 50
+_STATUS_POLL_S = 0.01
 _LOG_INTERVAL_S = 10.0
+# A hostile server can announce a size whose duration overflows a timedelta.
+_MAX_REMAINING_S = 1e9
 
 
 class TrainStream:
     """The Train stream, as a context that raises the server's status if the stream ends."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self.channel, self.token = channel, b""  # the Welcome's token authorizes downloads
+        self.channel = channel
+        self.token = b""  # from the Welcome; authorizes downloads
         self._call: _Call = channel.stream_stream(f"/{_SERVICE.full_name}/Train")()
         # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
@@ -45,8 +50,9 @@ class TrainStream:
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         try:
-            has_ended = isinstance(error, StopAsyncIteration) or self._call.done()
-            if has_ended and isinstance(error, StopAsyncIteration | grpc.aio.AioRpcError):
+            has_ended = isinstance(error, StopAsyncIteration)
+            has_failed = isinstance(error, grpc.aio.AioRpcError) and self._call.done()
+            if has_ended or has_failed:
                 raise await self._error() from error
         finally:
             self._call.cancel()
@@ -81,6 +87,7 @@ class TrainStream:
             if self._status is not None:
                 break
             await asyncio.sleep(_STATUS_POLL_S)
+
         code, details = self._status or (grpc.StatusCode.UNAVAILABLE, "the connection broke")
         if code == grpc.StatusCode.OK:
             code = grpc.StatusCode.UNAVAILABLE
@@ -104,7 +111,7 @@ def fetch_dataset(
     """Yield the dataset's chunks from `offset` on; raise MessageError if it is too large."""
     request = pb.FetchDatasetRequest(sha256=digest.sha256, token=token, offset=offset)
     log = TransferLog(f"downloading the {what}", digest.size, offset)
-    return _fetch(channel, "FetchDataset", request, digest.size - offset, log)
+    return _fetch(channel, "FetchDataset", request, limit=digest.size - offset, log=log)
 
 
 async def fetch_estimator_state(
@@ -113,13 +120,15 @@ async def fetch_estimator_state(
     """Download the estimator state of `group.devices[slot]`; None if the round has closed."""
     estimator = group.method.estimator
     width = group.method.width
-    device = group.devices[slot]
-    plan_id = assignment.plan_id
-    request = pb.FetchEstimatorStateRequest(device_id=device, plan_id=plan_id, token=stream.token)
-    limit = estimator_state_bound(width, estimator.state_size.server)
-    size = estimator.state_size.server * width * np.dtype(group.method.dtype).itemsize
+    request = pb.FetchEstimatorStateRequest(
+        device_id=group.devices[slot], plan_id=assignment.plan_id, token=stream.token
+    )
+    vectors = estimator.state_size.server
+    limit = estimator_state_bound(width, vectors)
+    size = vectors * width * np.dtype(group.method.dtype).itemsize
     log = TransferLog("downloading the estimator state", size)
-    chunks = _fetch(stream.channel, "FetchEstimatorState", request, limit, log)
+
+    chunks = _fetch(stream.channel, "FetchEstimatorState", request, limit=limit, log=log)
     try:
         data = b"".join([chunk async for chunk in chunks if chunk])
         server_state = decode_estimator_state(data, width, group.method.dtype)
@@ -139,9 +148,12 @@ async def _fetch(
     response = GetMessageClass(_SERVICE.methods_by_name[method].output_type)
     path = f"/{_SERVICE.full_name}/{method}"
     call: Any = channel.unary_stream(path, type(request).SerializeToString, response.FromString)
+
     size = 0
     async for message in call(request):
-        if (size := size + len(chunk := message.chunk)) > limit:
+        chunk = message.chunk
+        size += len(chunk)
+        if size > limit:
             raise MessageError(f"{method} returned more than {limit} bytes", code="wrong-size")
         log.advance(len(chunk))
         yield chunk
@@ -156,17 +168,28 @@ class TransferLog:
         self._action = action
         self._total = total
         self._clock = clock
-        self.done = self._offset = done
-        self._started = self._logged = clock()
+        self._offset = done
+        self.done = done
+        self._started = clock()
+        self._logged = self._started
 
     def advance(self, size: int) -> None:
-        self.done, now = self.done + size, self._clock()
-        if now - self._logged < _LOG_INTERVAL_S or not self._offset < self.done < self._total:
+        """Count `size` more bytes, and log a line if one is due."""
+        self.done += size
+        now = self._clock()
+        is_in_progress = self._offset < self.done < self._total
+        if now - self._logged < _LOG_INTERVAL_S or not is_in_progress:
             return
-        self._logged, rate = now, (self.done - self._offset) / (now - self._started)
-        # A hostile server can announce a size whose duration overflows a timedelta.
-        left = timedelta(seconds=round(min((self._total - self.done) / rate, 1e9)))
-        fields = {"bytes": self.done, "total_bytes": self._total, "bytes_per_s": round(rate)}
-        text = "%s: %.2f of %.2f MB at %.3f Mbit/s, %s left"
-        amounts = self.done / 1e6, self._total / 1e6, 8 * rate / 1e6
-        logger.info(text, self._action, *amounts, left, extra=fields)
+        self._logged = now
+
+        rate = (self.done - self._offset) / (now - self._started)
+        remaining_s = min((self._total - self.done) / rate, _MAX_REMAINING_S)
+        logger.info(
+            "%s: %.2f of %.2f MB at %.3f Mbit/s, %s left",
+            self._action,
+            self.done / 1e6,
+            self._total / 1e6,
+            8 * rate / 1e6,
+            timedelta(seconds=round(remaining_s)),
+            extra={"bytes": self.done, "total_bytes": self._total, "bytes_per_s": round(rate)},
+        )

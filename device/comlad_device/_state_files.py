@@ -27,7 +27,8 @@ from comlad.wire import Welcome
 logger = logging.getLogger(__name__)
 
 _INDEX = "history.json"
-_MAPPED_BYTES = 2**22  # each mapped file counts against the limit of open files
+# Only larger vectors are memory-mapped: each mapped file counts against the limit of open files.
+_MAPPED_BYTES = 2**22
 _NOT_SAVED = (
     "cannot save the devices' state (%s), so a restart would lose it; "
     "pass a writable directory with --state"
@@ -37,18 +38,30 @@ _NOT_SAVED = (
 def open_state_files(
     option: Path | Literal["auto"] | None, server: str, run: Welcome
 ) -> "StateFiles | None":
-    """Open a run's files in --state; "auto" is the XDG state directory, used with an optimizer."""
-    if option is None or (option == "auto" and run.local.optimizer is None):
+    """Open the state files of a run; None if the states are not saved.
+
+    Args:
+        option: The value of --state. "auto" selects the XDG state directory if the run has a local
+            optimizer, and otherwise saves nothing.
+
+    Raises:
+        ConfigError: The directory is in use, or an explicitly chosen directory is not writable.
+    """
+    if option is None:
+        return None
+    if option != "auto":
+        try:
+            return StateFiles(option, repr(run))
+        except (OSError, RuntimeError) as error:
+            message = f"cannot write to the --state directory {option}: {error}"
+            raise ConfigError(message, key="--state", code="unwritable") from error
+
+    if run.local.optimizer is None:
         return None
     try:
-        if option != "auto":
-            return StateFiles(option, repr(run))
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
         return StateFiles(Path(root, "comlad"), server + repr(run))
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        if option != "auto":
-            message = f"cannot write to the --state directory {option}: {error}"
-            raise ConfigError(message, key="--state", code="unwritable") from error
         logger.warning(_NOT_SAVED, error)
         return None
 
@@ -61,7 +74,7 @@ class StateFiles:
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)  # states can leak private data
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
         try:
             self._lock = lock(self.directory)
         except BlockingIOError as error:
@@ -74,7 +87,8 @@ class StateFiles:
 
     def load(self) -> StateHistory:
         """Load the saved history; return an empty one if it is missing or corrupt."""
-        if (path := self.directory / _INDEX).exists():
+        path = self.directory / _INDEX
+        if path.exists():
             try:
                 return StateHistory.from_json(json.loads(path.read_bytes()), self._read)
             except (OSError, ValueError, KeyError, TypeError, EOFError) as error:
@@ -90,11 +104,14 @@ class StateFiles:
         states = dict(after)
         with suppress(OSError):  # `save` tries again, and warns
             for device, state in after.items():
-                if state is not before.get(device):
-                    simulated = state.simulated and written(state.simulated)
-                    estimator = written(state.estimator)
-                    attack = written(state.attack)
-                    states[device] = DeviceState(estimator, attack, simulated)
+                if state is before.get(device):
+                    continue
+                simulated = state.simulated
+                if simulated:
+                    simulated = written(simulated)
+                estimator = written(state.estimator)
+                attack = written(state.attack)
+                states[device] = DeviceState(estimator, attack, simulated)
         return states
 
     def save(self, history: StateHistory) -> None:
@@ -102,7 +119,8 @@ class StateFiles:
         used = {_INDEX}
 
         def name_of(vector: NDArray[Any]) -> str:
-            used.add(name := self._write(vector))
+            name = self._write(vector)
+            used.add(name)
             self._vectors[name] = vector
             self._names[id(vector)] = name
             return name
@@ -116,7 +134,10 @@ class StateFiles:
                 logger.warning(_NOT_SAVED, error)
             self._has_failed = True
             used.clear()  # an older history may contain rounds that the server has since repeated
-        self._vectors = {name: each for name, each in self._vectors.items() if name in used}
+        self._delete_unused(used)
+
+    def _delete_unused(self, used: set[str]) -> None:
+        self._vectors = {name: vector for name, vector in self._vectors.items() if name in used}
         self._names = {id(vector): name for name, vector in self._vectors.items()}
         with suppress(OSError):
             for path in self.directory.iterdir():
@@ -132,7 +153,8 @@ class StateFiles:
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
-        if (name := self._names.get(id(vector))) is None:
+        name = self._names.get(id(vector))
+        if name is None:
             name = f"{os.urandom(16).hex()}.npy"
             with open_synced(self.directory / name) as file:
                 np.save(file, vector, allow_pickle=False)
@@ -141,7 +163,8 @@ class StateFiles:
     def _read(self, name: str) -> NDArray[Any]:
         if name not in self._vectors:
             path = self.directory / name
-            vector = np.asarray(np.load(path, "r" if path.stat().st_size > _MAPPED_BYTES else None))
+            is_large = path.stat().st_size > _MAPPED_BYTES
+            vector = np.asarray(np.load(path, mmap_mode="r" if is_large else None))
             self._vectors[name] = vector
             self._names[id(vector)] = name
         return self._vectors[name]

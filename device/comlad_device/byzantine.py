@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comlad.attacks import ATTACKS, Attack
+from comlad.attacks import ATTACKS
 from comlad.config import error_context, load_references, parse_assignment, with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -14,7 +14,6 @@ from comlad.experiment import (
     read_experiment_file,
     secrets_of,
 )
-from comlad.rounds import AttackOptions, Secrets
 from comlad_device.cli import device_parser, honest_client, run_program
 
 if TYPE_CHECKING:
@@ -27,54 +26,81 @@ def main(arguments: list[str] | None = None) -> None:
 
 def _client(options: argparse.Namespace) -> "Client":
     client = honest_client(options)
-    client.attack, client.attack_options, client.secrets = _attack(options)
+    if options.experiment is None:
+        _set_attack_from_options(client, options)
+    else:
+        _set_attack_from_experiment(client, options)
     return client
 
 
-def _attack(options: argparse.Namespace) -> tuple[Attack, AttackOptions, Secrets | None]:
-    """Read the attack and its options, and the experiment's secrets if its file is given."""
-    if options.experiment is None:
-        if options.attack is None:
-            message = "no attack is set: pass --attack KIND or --experiment FILE"
-            raise ConfigError(message, key="--attack", code="missing")
-        table = with_assignments({"kind": options.attack}, options.set)
-        with error_context("--attack"):
-            table, shared = read_attack_options(table)
-            attack = ATTACKS.read(load_references(table))
-        # With a script, the compatibility table explains why such an attack cannot work.
-        if getattr(attack, "uses_honest_vectors", False) and not options.command:
-            message = f"{options.attack} is omniscient; pass the server's file as --experiment"
-            raise ConfigError(message, key="--experiment", code="missing")
-        if getattr(attack, "divides_trigger", False):
-            message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
-            raise ConfigError(message, key="--experiment", code="missing")
-        return attack, shared, None
-    settings = [] if options.attack is None else [f"attack.kind={options.attack}"]
+def _set_attack_from_options(client: "Client", options: argparse.Namespace) -> None:
+    """Configure the attack from --attack and --set alone."""
+    if options.attack is None:
+        message = "no attack is set: pass --attack KIND or --experiment FILE"
+        raise ConfigError(message, key="--attack", code="missing")
+    table = with_assignments({"kind": options.attack}, options.set)
+    with error_context("--attack"):
+        table, attack_options = read_attack_options(table)
+        attack = ATTACKS.read(load_references(table))
+
+    # With a script, the compatibility table explains why such an attack cannot work.
+    if getattr(attack, "uses_honest_vectors", False) and not options.command:
+        message = f"{options.attack} is omniscient; pass the server's file as --experiment"
+        raise ConfigError(message, key="--experiment", code="missing")
+    if getattr(attack, "divides_trigger", False):
+        message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
+        raise ConfigError(message, key="--experiment", code="missing")
+
+    client.attack = attack
+    client.attack_options = attack_options
+
+
+def _set_attack_from_experiment(client: "Client", options: argparse.Namespace) -> None:
+    """Configure the attack and its secrets from --experiment, changed by --attack and --set."""
+    assignments = []
+    if options.attack is not None:
+        assignments.append(f"attack.kind={options.attack}")
     for assignment in options.set:
         keys, _ = parse_assignment(assignment)
-        settings.append(assignment if is_experiment_key(keys[0]) else f"attack.{assignment}")
+        if is_experiment_key(keys[0]):
+            assignments.append(assignment)
+        else:
+            assignments.append(f"attack.{assignment}")
+
     with error_context("--experiment"):
-        experiment = read_experiment_file(options.experiment, settings)
+        experiment = read_experiment_file(options.experiment, assignments)
     if experiment.attack is None or isinstance(experiment.attack, ExternalAttack):
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
-    return experiment.attack, experiment.attack_options, secrets_of(experiment)
+
+    client.attack = experiment.attack
+    client.attack_options = experiment.attack_options
+    client.secrets = secrets_of(experiment)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defense.")
-    text = (
-        "the server's experiment file, which defines the attack and who attacks in each "
-        "round; required for omniscient attacks such as alie, and for backdoors"
+    parser.add_argument(
+        "--experiment",
+        type=Path,
+        metavar="FILE",
+        help="the server's experiment file, which defines the attack and who attacks in each "
+        "round; required for omniscient attacks such as alie, and for backdoors",
     )
-    parser.add_argument("--experiment", type=Path, metavar="FILE", help=text)
-    text = "the attack (default: as in --experiment): FILE.py:CLASS, or one of "
-    parser.add_argument("--attack", metavar="KIND", help=text + ", ".join(ATTACKS.kinds()))
-    text = (
-        "set an attack parameter; may be repeated. With --experiment, pass the server's "
-        "--set options here too"
+    kinds = ", ".join(ATTACKS.kinds())
+    parser.add_argument(
+        "--attack",
+        metavar="KIND",
+        help=f"the attack (default: as in --experiment): FILE.py:CLASS, or one of {kinds}",
     )
-    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help=text)
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="set an attack parameter; may be repeated. With --experiment, pass the server's "
+        "--set options here too",
+    )
     return parser
 
 

@@ -46,41 +46,69 @@ except ImportError:  # uvloop does not support Windows
 
 logger = logging.getLogger(__name__)
 
+_INTERRUPTED = 130  # the exit status that shells use for Ctrl-C
+
 
 def main(arguments: list[str] | None = None) -> None:
     description = "Run one or more honest devices. The server sends them the experiment."
     parser = device_parser("comlad-device", description)
-    text = (
-        "hold out part of --data (20%% unless the experiment sets held_out), and send the "
-        "server the sample counts and the held-out metrics"
+    parser.add_argument(
+        "--report",
+        action="store_true",
+        help="hold out part of --data (20%% unless the experiment sets held_out), and send the "
+        "server the sample counts and the held-out metrics",
     )
-    parser.add_argument("--report", action="store_true", help=text)
-    text = "download the final model, and save it in this directory as the server does"
-    parser.add_argument("--save", type=Path, metavar="DIR", help=text)
-    add = parser.add_argument_group("differential privacy").add_argument
-    text = (
-        "join only runs with [privacy], add secret noise, and record the spent budget in this "
-        "file; always use the same file for the same data"
+    parser.add_argument(
+        "--save",
+        type=Path,
+        metavar="DIR",
+        help="download the final model, and save it in this directory as the server does",
     )
-    add("--ledger", type=Path, metavar="FILE", help=text)
-    text = "total privacy budget for all runs in --ledger; the device stops before exceeding it"
-    add("--max-epsilon", type=float, metavar="E", help=text)
-    text = "delta of the privacy budget, regardless of the experiment's (default: %(default)g)"
-    add("--delta", type=float, default=1e-5, metavar="D", help=text)
-    text = "allow --data in a run whose noise is derived from the seed, which provides no privacy"
-    add("--simulate-privacy", action="store_true", help=text)
+    _add_privacy_options(parser)
     run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)
+
+
+def _add_privacy_options(parser: ArgumentParser) -> None:
+    group = parser.add_argument_group("differential privacy")
+    group.add_argument(
+        "--ledger",
+        type=Path,
+        metavar="FILE",
+        help="join only runs with [privacy], add secret noise, and record the spent budget in this "
+        "file; always use the same file for the same data",
+    )
+    group.add_argument(
+        "--max-epsilon",
+        type=float,
+        metavar="E",
+        help="total privacy budget for all runs in --ledger; the device stops before exceeding it",
+    )
+    group.add_argument(
+        "--delta",
+        type=float,
+        default=1e-5,
+        metavar="D",
+        help="delta of the privacy budget, regardless of the experiment's (default: %(default)g)",
+    )
+    group.add_argument(
+        "--simulate-privacy",
+        action="store_true",
+        help="allow --data in a run whose noise is derived from the seed, which provides no "
+        "privacy",
+    )
 
 
 def _client_with_privacy(options: Namespace) -> "Client":
     from comlad_device._downloads import FinalModelRequest
 
     client = honest_client(options)
-    client.final = FinalModelRequest(options.save) if options.save or options.report else None
+    if options.save or options.report:
+        client.final = FinalModelRequest(options.save)
     client.reports = options.report
     client.simulates_privacy = options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
         return client
+
     if None in (options.ledger, options.max_epsilon, options.data):
         message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
         raise ConfigError(message, code="missing")
@@ -93,53 +121,103 @@ def _client_with_privacy(options: Namespace) -> "Client":
     if options.simulate_privacy:
         message = "--simulate-privacy cannot be combined with --ledger"
         raise ConfigError(message, key="--simulate-privacy", code="conflict")
+
     client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
     return client
 
 
 def device_parser(program: str, description: str) -> ArgumentParser:
+    """Create a parser with the options that comlad-device and comlad-byzantine share."""
     parser = OptionParser(prog=program, description=description)
-    add = parser.add_argument
-    text = "after --, a training script that calls comlad.join, such as: -- python train.py"
-    add("command", nargs="*", metavar="COMMAND", help=text)
-    add("--for-parent", action="store_true", help=SUPPRESS)  # for comlad.join
-    add("--server", metavar="HOST:PORT", help="the server's address (default: $COMLAD_SERVER)")
-    text = "device IDs, starting at 0 (default: $COMLAD_DEVICE, or all IDs in the certificate)"
-    add("--device", metavar="I[,J-K]", help=text)
-    text = "directory with this host's key and certificate, or the whole output of comlad keys"
-    add("--keys", type=Path, metavar="DIR", help=f"{text} (default: $COMLAD_KEYS)")
-    text = "connect to a remote server without TLS (default: if $COMLAD_INSECURE is 1)"
-    add("--insecure", action="store_true", help=text)
-    text = (
-        'local data for experiments with data = "devices": a file, a directory or '
-        "FILE.py:FUNCTION; {device} is replaced by each device's ID"
+    parser.add_argument(
+        "command",
+        nargs="*",
+        metavar="COMMAND",
+        help="after --, a training script that calls comlad.join, such as: -- python train.py",
     )
-    add("--data", metavar="DATA", help=text)
-    text = (
-        "directory with the Python files and models that the experiment refers to; each file "
-        "must be identical to the server's copy; may be repeated"
+    parser.add_argument("--for-parent", action="store_true", help=SUPPRESS)  # for comlad.join
+    _add_server_options(parser)
+    _add_file_options(parser)
+
+    parser.add_argument(
+        "--connect-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="exit if the server is unreachable for this long (default: keep trying)",
     )
-    add("--code", type=Path, action="append", default=[], metavar="DIR", help=text)
-    text = (
-        "directory for saving device state across restarts, or 'none'; by default, runs "
-        "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end"
-    )
-    add("--state", metavar="DIR", help=text)
-    text = (
-        "directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
-        "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)"
-    )
-    add("--cache", default=os.environ.get("COMLAD_CACHE"), metavar="DIR", help=text)
-    text = "exit if the server is unreachable for this long (default: keep trying)"
-    add("--connect-timeout", type=float, metavar="SECONDS", help=text)
     add_keepalive_options(parser)
     add_congestion_option(parser)
-    text = "emulate slower hardware: take at least this long for each local step"
-    add("--step-seconds", type=float, default=0.0, metavar="SECONDS", help=text)
-    text = "vary --step-seconds at random by up to this fraction in each round"
-    add("--step-jitter", type=float, default=0.0, metavar="J", help=text)
+
+    parser.add_argument(
+        "--step-seconds",
+        type=float,
+        default=0.0,
+        metavar="SECONDS",
+        help="emulate slower hardware: take at least this long for each local step",
+    )
+    parser.add_argument(
+        "--step-jitter",
+        type=float,
+        default=0.0,
+        metavar="J",
+        help="vary --step-seconds at random by up to this fraction in each round",
+    )
     add_log_options(parser)
     return parser
+
+
+def _add_server_options(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--server", metavar="HOST:PORT", help="the server's address (default: $COMLAD_SERVER)"
+    )
+    parser.add_argument(
+        "--device",
+        metavar="I[,J-K]",
+        help="device IDs, starting at 0 (default: $COMLAD_DEVICE, or all IDs in the certificate)",
+    )
+    parser.add_argument(
+        "--keys",
+        type=Path,
+        metavar="DIR",
+        help="directory with this host's key and certificate, or the whole output of comlad keys "
+        "(default: $COMLAD_KEYS)",
+    )
+    parser.add_argument(
+        "--insecure",
+        action="store_true",
+        help="connect to a remote server without TLS (default: if $COMLAD_INSECURE is 1)",
+    )
+
+
+def _add_file_options(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--data",
+        metavar="DATA",
+        help='local data for experiments with data = "devices": a file, a directory or '
+        "FILE.py:FUNCTION; {device} is replaced by each device's ID",
+    )
+    parser.add_argument(
+        "--code",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="DIR",
+        help="directory with the Python files and models that the experiment refers to; each file "
+        "must be identical to the server's copy; may be repeated",
+    )
+    parser.add_argument(
+        "--state",
+        metavar="DIR",
+        help="directory for saving device state across restarts, or 'none'; by default, runs "
+        "with a [local] optimizer use ~/.local/state/comlad and clean it up at the end",
+    )
+    parser.add_argument(
+        "--cache",
+        default=os.environ.get("COMLAD_CACHE"),
+        metavar="DIR",
+        help="directory for caching up to 4 GiB of datasets, or 'none' (default: $COMLAD_CACHE, or "
+        "comlad/datasets in $XDG_CACHE_HOME or ~/.cache)",
+    )
 
 
 def honest_client(options: Namespace) -> "Client":
@@ -159,16 +237,19 @@ def honest_client(options: Namespace) -> "Client":
         max_outage_s=options.max_outage_s,
         congestion=CongestionControl(options.congestion),
     )
-    if (timeout := options.connect_timeout) is not None:
+    timeout = options.connect_timeout
+    if timeout is not None:
         require(timeout > 0, "--connect-timeout", timeout, "must be positive")
+
     devices = () if options.device is None else parse_ids("--device", options.device)
     if options.keys is None and not devices:
         message = "--device or COMLAD_DEVICE is required without --keys"
         raise ConfigError(message, key="--device", code="missing")
     identity = PeerIdentity.of_devices(devices) if devices else None
+
     return Client(
-        options.server,
-        devices,
+        server=options.server,
+        devices=devices,
         keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
         connect_timeout_s=options.connect_timeout,
         connector=connector,
@@ -181,7 +262,10 @@ def honest_client(options: Namespace) -> "Client":
 
 
 def _directory(option: str | None) -> Path | Literal["auto"] | None:
-    return None if option == "none" else Path(option) if option else "auto"
+    """Interpret the value of --state or --cache."""
+    if option == "none":
+        return None
+    return Path(option) if option else "auto"
 
 
 def key_directory(
@@ -207,7 +291,9 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
     start_logging(options.log_level, options.log_format)
     configure_grpc()
     skip_collection_at_exit()
-    script = client = None
+
+    script = None
+    client = None
     try:
         if options.command or options.for_parent:
             variables = {"COMLAD_DEVICE": options.device} if options.device else {}
@@ -215,18 +301,20 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         _fill_in(options, script)
         client = create(options)
         client.script = script
+
         threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
         return_freed_memory()
         keep_freed_memory()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             rounds = runner.run(_run_until_signal(client))
         logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
+
         if script is not None:
             script.wait()
         if client.final is not None:
             client.final.check_saved()
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(_INTERRUPTED)
     except Exception as error:
         logger.debug("failed", exc_info=True)
         reason = _describe(error, options.server)
@@ -234,23 +322,45 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
             script.stop(reason)
         if not options.for_parent:  # otherwise the script raises the error
             report_error(program, reason, options.log_format)
-        if client is None and isinstance(error, ConfigError):
-            sys.exit(2)
-        sys.exit({AttackError: ATTACK_FAILED, ScriptError: SCRIPT_FAILED}.get(type(error), 1))
+        sys.exit(_exit_status(error, has_started=client is not None))
+
+
+def _exit_status(error: Exception, *, has_started: bool) -> int:
+    if isinstance(error, ConfigError) and not has_started:
+        return 2
+    if type(error) is AttackError:
+        return ATTACK_FAILED
+    if type(error) is ScriptError:
+        return SCRIPT_FAILED
+    return 1
 
 
 def _fill_in(options: Namespace, script: ScriptProcess | None) -> None:
     """Take unset options from the arguments of `comlad.join`, and then from the environment."""
-    names = "server", "device", "keys"
-    environment: dict[str, Any] = {x: os.environ.get(f"COMLAD_{x.upper()}") for x in names}
-    environment["insecure"] = os.environ.get("COMLAD_INSECURE") == "1"
-    for source in ({} if script is None else script.join_options(), environment):
-        has_security = options.keys or options.insecure  # the two options exclude each other
-        for name, value in source.items():
-            is_set = vars(options)[name] is not None
-            is_given = value is not None and value is not False and value != ""  # 0 is an error
-            if is_given and not (has_security if name in ("keys", "insecure") else is_set):
-                setattr(options, name, Path(value) if name == "keys" else value)
+    if script is not None:
+        _apply_defaults(options, script.join_options())
+    environment = {
+        "server": os.environ.get("COMLAD_SERVER"),
+        "device": os.environ.get("COMLAD_DEVICE"),
+        "keys": os.environ.get("COMLAD_KEYS"),
+        "insecure": os.environ.get("COMLAD_INSECURE") == "1",
+    }
+    _apply_defaults(options, environment)
+
+
+def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
+    # --keys and --insecure exclude each other, so setting either one counts as setting both.
+    has_security = bool(options.keys or options.insecure)
+    for name, value in defaults.items():
+        # A timeout of 0 is kept, so that it is reported as an error later.
+        if value is None or value is False or value == "":
+            continue
+        if name in ("keys", "insecure"):
+            is_set = has_security
+        else:
+            is_set = getattr(options, name) is not None
+        if not is_set:
+            setattr(options, name, Path(value) if name == "keys" else value)
 
 
 def _describe(error: Exception, server: str) -> str:
@@ -270,14 +380,16 @@ async def _run_until_signal(client: "Client") -> int:
         # Exiting immediately is safe, because a device saves its state before each reply.
         if client.script is not None:
             client.script.terminate()
-        os._exit(130)
+        os._exit(_INTERRUPTED)
 
-    with exit_in_time(130, stop=stop), handle_signals():
+    with exit_in_time(_INTERRUPTED, stop=stop), handle_signals():
+        # Without a script, this future never completes.
         failure = asyncio.wrap_future(client.script.failure if client.script else Future())
         work: asyncio.Future[Any] = asyncio.create_task(client.run())
         tasks = [work]
         if client.keys:
             tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
+
         try:
             await asyncio.wait([work, failure], return_when=asyncio.FIRST_COMPLETED)
             if failure.done():

@@ -50,7 +50,8 @@ _OPTIONS: list[tuple[str, Any]] = [
 ]
 
 _UNEXPLAINED = Failure(Cause.ROUTE, "the program at this address does not speak gRPC")
-_REPORT = f"/{pb.DESCRIPTOR.services_by_name['TrainingService'].full_name}/ReportRetransmissions"
+_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
+_REPORT = f"/{_SERVICE.full_name}/ReportRetransmissions"
 
 
 class ServerRefusedError(Exception):
@@ -73,15 +74,22 @@ class Connector:
     congestion: CongestionControl = field(default_factory=CongestionControl)
 
     def __post_init__(self) -> None:
-        self._proxy = proxy = proxy_for(self.server)
-        self._previous: dict[str, int] = {}  # a report's fields about the previous connection
-        route = ("grpc.enable_http_proxy", 0) if proxy is None else ("grpc.http_proxy", proxy.url)
+        self._proxy = proxy_for(self.server)
         pings = grpc_settings.keepalive_options(self.keepalive_s, self.max_outage_s)
-        self._options = [*_OPTIONS, *pings, route]
-        self._was_admitted = self._is_admitted = False  # at any time; on the current channel
+        self._options = [*_OPTIONS, *pings]
+        if self._proxy is None:
+            self._options.append(("grpc.enable_http_proxy", 0))
+            self._no_answer = "no answer"
+        else:
+            self._options.append(("grpc.http_proxy", self._proxy.url))
+            self._no_answer = f"no answer through {self._proxy}"
+
+        self._previous: dict[str, int] = {}  # a report's fields about the previous connection
+        self._was_admitted = False  # on any channel so far
+        self._is_admitted = False  # on the current channel
         self._since = monotonic()  # the last change of `_is_admitted`
         self._pause_s = 0.0
-        self._reason = self._no_answer = "no answer" + (f" through {proxy}" if proxy else "")
+        self._reason = self._no_answer  # why the latest attempt failed
         self._logged: dict[object, float] = {}  # when each kind of failure was last logged
 
     @asynccontextmanager
@@ -94,8 +102,11 @@ class Connector:
             ConfigError: The keys cannot be read, or are invalid.
         """
         limit = self.connect_timeout_s
+        remaining_s = limit
+        if limit:
+            remaining_s = limit - (monotonic() - self._since)
         try:
-            async with asyncio.timeout(limit and limit - (monotonic() - self._since)):
+            async with asyncio.timeout(remaining_s):
                 channel = await self._connect()
         except TimeoutError as error:
             reason = f"no server at {self.server} for {limit:g} seconds: {self._reason}"
@@ -106,8 +117,11 @@ class Connector:
     def admitted(self) -> None:
         """Record that the server has admitted this process on the current channel."""
         if not self._is_admitted:
-            self._was_admitted = self._is_admitted = True
-            self._since, self._reason, self._logged = monotonic(), self._no_answer, {}
+            self._was_admitted = True
+            self._is_admitted = True
+            self._since = monotonic()
+            self._reason = self._no_answer
+            self._logged = {}
 
     def limit_wait(self, seconds: float) -> None:
         """Give up on an unreachable server after at most this long from now on."""
@@ -133,7 +147,8 @@ class Connector:
             await asyncio.sleep(self._pause_s * random.uniform(1, 2))
             try:
                 keys = None if self.keys is None else read_keys(self.keys)
-                if (channel := await self._attempt(keys)) is not None:
+                channel = await self._attempt(keys)
+                if channel is not None:
                     return channel
                 failure = await asyncio.to_thread(explain_failure, self.server, keys, self._proxy)
             except ConfigError as error:
@@ -141,12 +156,14 @@ class Connector:
                     raise
                 self.failed(str(error))  # someone may be replacing the keys
                 continue
+
             # One unexplained failure is normal: the server may have started since the attempt.
             if failure is not None or was_unexplained:
                 self._record(failure or _UNEXPLAINED)
             was_unexplained = failure is None
 
     async def _attempt(self, keys: Keys | None) -> grpc.aio.Channel | None:
+        """Try once to open a channel; None if it cannot connect."""
         target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
         if keys is None:
             channel = grpc.aio.insecure_channel(target, self._options)
@@ -154,13 +171,17 @@ class Connector:
             credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
             name = ("grpc.ssl_target_name_override", SERVER_NAME)
             channel = grpc.aio.secure_channel(target, credentials, [*self._options, name])
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(channel)
-            while (state := channel.get_state(True)) != grpc.ChannelConnectivity.READY:
+
+        async with AsyncExitStack() as close_on_failure:
+            await close_on_failure.enter_async_context(channel)
+            while True:
+                state = channel.get_state(try_to_connect=True)
+                if state == grpc.ChannelConnectivity.READY:
+                    break
                 if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                     return None
                 await channel.wait_for_state_change(state)
-            stack.pop_all()
+            close_on_failure.pop_all()
         return channel
 
     def _record(self, failure: Failure) -> None:
@@ -188,29 +209,35 @@ class Connector:
     async def _tuned(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
         """Tune the channel's TCP connection, and report its retransmissions."""
         address = self._proxy.address if self._proxy else self.server
-        tcp = ConnectionIndex().find_by_port(split_address(address)[1])
-        if warning := self.congestion.apply(tcp, address):
+        _, port = split_address(address)
+        tcp = ConnectionIndex().find_by_port(port)
+        warning = self.congestion.apply(tcp, address)
+        if warning:
             logger.warning("%s", warning)
         if tcp is None:
             yield
             return
+
         with closing(tcp):
             reporter = asyncio.create_task(self._report_retransmissions(channel, tcp))
             try:
                 yield
             finally:
                 reporter.cancel()
-                self._previous["previous_sent"] = (info := tcp.read()).sent
-                self._previous["previous_acknowledged"] = info.acknowledged
+                counters = tcp.read()
+                self._previous["previous_sent"] = counters.sent
+                self._previous["previous_acknowledged"] = counters.acknowledged
 
     async def _report_retransmissions(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
         # Only this host's kernel knows how much of the uplink was lost.
-        request = pb.ReportRetransmissionsRequest
+        serialize = pb.ReportRetransmissionsRequest.SerializeToString
+        report: Any = channel.unary_unary(_REPORT, serialize)
         reported = pb.ReportRetransmissionsRequest()
-        report: Any = channel.unary_unary(_REPORT, request.SerializeToString)
         while tcp.is_remote:
             await asyncio.sleep(grpc_settings.RETRANSMISSIONS_S)
-            if (claim := request(bytes=tcp.read().retransmitted, **self._previous)) != reported:
+            retransmitted = tcp.read().retransmitted
+            claim = pb.ReportRetransmissionsRequest(bytes=retransmitted, **self._previous)
+            if claim != reported:
                 with suppress(grpc.aio.AioRpcError):  # the stream fails as well
                     await report(claim)
                     reported = claim
@@ -218,7 +245,9 @@ class Connector:
 
 def is_transient(error: grpc.aio.AioRpcError) -> bool:
     """Return True if a failed call may succeed on a new connection."""
-    return is_error_page(str(error.details())) or error.code() in (
+    if is_error_page(str(error.details())):
+        return True
+    return error.code() in (
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.CANCELLED,
         grpc.StatusCode.INTERNAL,  # a proxy has reset the stream

@@ -3,6 +3,9 @@
 A script never imports gRPC. A comlad-device process holds the connection to the server, and passes
 models and updates to the script over a local channel. The script can therefore block, fork and
 install signal handlers without affecting the connection. Either process can start the other.
+
+Read `_run.py` first: it is the API that a script uses. `_process.py` is the device's end, and
+`_channel.py` describes their messages.
 """
 
 from comlad_device.script._process import ScriptError, ScriptProcess

@@ -43,12 +43,15 @@ class ScriptChannel:
 
     @classmethod
     def connect(cls, invitation: str) -> "ScriptChannel":
-        key, _, address = invitation.partition(" ")
-        place = json.loads(address)  # a path, or a host and a port without Unix sockets
-        place = place if isinstance(place, str) else tuple(place)
-        return cls(Client(place, authkey=bytes.fromhex(key)))
+        """Connect to the listener that `listen` returned together with this invitation."""
+        key, _, encoded_address = invitation.partition(" ")
+        address = json.loads(encoded_address)
+        if not isinstance(address, str):  # a host and a port, where Unix sockets are unavailable
+            address = tuple(address)
+        return cls(Client(address, authkey=bytes.fromhex(key)))
 
     def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        """Send one-dimensional `vectors`, and `fields` that JSON can encode."""
         sizes = [(vector.dtype.name, len(vector)) for vector in vectors]
         self._connection.send_bytes(json.dumps([event, fields, sizes]).encode())
         for vector in vectors:
@@ -70,5 +73,6 @@ class ScriptChannel:
 
 def listen() -> tuple[Listener, str]:
     """Create a local socket or pipe, and an invitation with its address and its secret key."""
-    listener = Listener(authkey=(key := os.urandom(16)))
+    key = os.urandom(16)
+    listener = Listener(authkey=key)
     return listener, f"{key.hex()} {json.dumps(listener.address)}"

@@ -28,10 +28,14 @@ class ScriptError(ComladError):
 class ScriptProcess:
     """Implements the `Script` of the local update stage with a process that calls `comlad.join`.
 
-    `variables` extend its environment, and `options` go to `Popen`. Without a `command`, the script
-    is the parent of this process, and reads the invitation from its standard output.
+    Args:
+        command: The script's command line. If it is empty, the script is the parent of this
+            process, and reads the invitation from this process's standard output.
+        variables: Additional environment variables for the script.
+        options: Passed to `Popen`.
 
-    Raises ConfigError if the command cannot be started.
+    Raises:
+        ConfigError: The command cannot be started.
     """
 
     def __init__(
@@ -48,8 +52,11 @@ class ScriptProcess:
         self._task: tuple[int, int] | None = None  # the latest round and plan
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False  # true after `finish`, unless the script had left
-        self._kill = getattr(os, "killpg", os.kill) if "start_new_session" in options else os.kill
-        self.initial: Array | None = None
+        self.initial: Array | None = None  # the script's own weights, until the first round
+        self._kill = os.kill
+        if "start_new_session" in options:
+            self._kill = getattr(os, "killpg", os.kill)  # Windows has no process groups
+
         if command:
             environment = {**os.environ, **variables, INVITATION: invitation}
             try:
@@ -70,18 +77,28 @@ class ScriptProcess:
     def welcome(self, stage: ScriptUpdate, device: int, key: bytes, rounds: int) -> None:
         """Let the script compare its model with the server's; raises ScriptError on a mismatch."""
         objective = cast("ExternalObjective", stage.objective)
-        seed = int.from_bytes(key[:4])
-        weighs = weights_by_samples(objective.problem)
-        fields = {"layout": objective.layout.to_json(), "weighs": weighs}
-        if self._welcome is None:
-            self._welcome = fields
-            ids = {"device": device, "device_count": stage.device_count}
-            self._send("welcome", **fields, **ids, rounds=rounds, seed=seed)
-            (self.initial,) = self._expect().vectors
-        elif fields != self._welcome:
-            raise ScriptError("the server now trains a different model; start the script again")
+        fields = {
+            "layout": objective.layout.to_json(),
+            "weighs": weights_by_samples(objective.problem),
+        }
+        if self._welcome is not None:  # the device has reconnected
+            if fields != self._welcome:
+                raise ScriptError("the server now trains a different model; start the script again")
+            return
+
+        self._welcome = fields
+        self._send(
+            "welcome",
+            **fields,
+            device=device,
+            device_count=stage.device_count,
+            rounds=rounds,
+            seed=int.from_bytes(key[:4]),
+        )
+        self.initial = self._expect().vectors[0]
 
     def start(self, round: int, plan_id: int, model: Array, buffers: Array) -> None:
+        """Send a round to the script, unless the script already has it."""
         self.initial = None
         if self._task != (round, plan_id):
             self._task = (round, plan_id)
@@ -89,14 +106,19 @@ class ScriptProcess:
             self._send("round", model, buffers, number=round)
 
     def result(self) -> ScriptResult:
+        """Wait for the script's reply; it is empty if the script has left."""
         if self._result is None:
-            _, fields, vectors = self._receive() or Message("reply", {"metrics": {}})
-            self._result = ScriptResult(fields["metrics"], fields.get("samples", 0), *vectors)
+            reply = self._receive()
+            if reply is None:
+                reply = Message("reply", {"metrics": {}})
+            samples = reply.fields.get("samples", 0)
+            self._result = ScriptResult(reply.fields["metrics"], samples, *reply.vectors)
         return self._result
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
+        """Send the final model to the script, and return the script's metrics for it."""
         if self._task is not None:
-            self.result()
+            self.result()  # the script may still be training
         self.has_final_model = not self.failure.done()
         self._result = None
         self._send("final", model, buffers)
@@ -105,11 +127,15 @@ class ScriptProcess:
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
         self._raise_in_script("the run is over, but this device has not received the final model")
-        while self._process is not None and self._process.returncode is None:
+        if self._process is None:
+            return
+
+        while self._process.returncode is None:
             self._still_waiting()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_POLL_S)
-        if self._process is not None and (status := self._process.returncode):
+        status = self._process.returncode
+        if status != 0:
             raise ScriptError(f"the script exited with status {status} after the run")
 
     def stop(self, reason: str) -> None:
@@ -146,13 +172,16 @@ class ScriptProcess:
         """The script's next message; None once it has left."""
         while True:
             with suppress(Empty):
-                if (message := self._inbox.get(timeout=_POLL_S)) is None:
-                    self._inbox.put(None)
+                message = self._inbox.get(timeout=_POLL_S)
+                if message is None:
+                    self._inbox.put(None)  # so that later calls also return None
                 return message
             self._still_waiting()
 
     def _expect(self) -> Message:
-        if (message := self._receive()) is None:
+        """The script's next message; raises ScriptError if it has left."""
+        message = self._receive()
+        if message is None:
             raise ScriptError(self.failure.result())
         return message
 
@@ -162,8 +191,10 @@ class ScriptProcess:
         try:
             with self._listener:
                 self._channel = ScriptChannel(self._listener.accept())
-            while (message := self._channel.receive()).event != "error":
+            message = self._channel.receive()
+            while message.event != "error":
                 self._inbox.put(message)
+                message = self._channel.receive()
             reason = message.fields["reason"]
         except (EOFError, OSError):
             pass
@@ -171,12 +202,13 @@ class ScriptProcess:
             self._end(reason)
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        """Notice a script that exits without ever connecting, which `_read` cannot detect."""
         status = process.wait()
         if self._channel is None:
             self._listener.close()
             self._end(f"the script exited with status {status} before it called comlad.join")
 
     def _end(self, reason: str) -> None:
-        if not (self.has_final_model or self.failure.done()):
+        if not self.has_final_model and not self.failure.done():
             self.failure.set_result(reason)
         self._inbox.put(None)

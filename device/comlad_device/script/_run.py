@@ -61,7 +61,7 @@ def join(
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """
-    patterns = [keep_local] if isinstance(keep_local, str) else [*keep_local]
+    patterns = [keep_local] if isinstance(keep_local, str) else list(keep_local)
     options = {
         "server": server,
         "device": None if device is None else str(device),
@@ -89,6 +89,7 @@ class Run:
         self._final_metrics: dict[str, float] | None = None  # None until the last round is over
         self._samples: int | None = None
         tensors = ModelTensors(model, keep_local)
+
         self._cleanup = ExitStack()
         try:
             self._channel = _connect(self._cleanup)
@@ -100,14 +101,21 @@ class Run:
             self.seed: int = welcome["seed"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
-            tensors.check(self._layout)
-            for warning in _layout_warnings(tensors, self._layout):
-                logger.warning("comlad: device %d: %s", self.device, warning)
-            weights = np.zeros(total_size(self._layout.parameters), self._layout.dtype)
-            self._send("ready", tensors.read_into(self._layout.parameters, weights))
+            self._send_ready(tensors)
         except BaseException as error:
             self._close(error)
             raise
+
+    def _send_ready(self, tensors: ModelTensors) -> None:
+        """Check the model against the server's layout, and send its weights to the device."""
+        layout = self._layout
+        tensors.check(layout)
+        for warning in _layout_warnings(tensors, layout):
+            logger.warning("comlad: device %d: %s", self.device, warning)
+
+        weights = np.zeros(total_size(layout.parameters), layout.dtype)
+        tensors.read_into(layout.parameters, weights)
+        self._send("ready", weights)
 
     def __iter__(self) -> Self:
         return self
@@ -118,16 +126,20 @@ class Run:
             self._round.skip("round.send() was not called")
         if self._final_metrics is not None:
             raise StopIteration
-        event, fields, (model, buffers) = self._receive()
+
+        message = self._receive()
+        weights, buffers = message.vectors
         tensors = self._tensors()
         layout = self._layout
-        tensors.load(layout.parameters, model)
+        tensors.load(layout.parameters, weights)
         tensors.load(layout.buffers, buffers)
-        if event == "final":
+        if message.event == "final":
             self._final_metrics = {}
             raise StopIteration
+
         # A half-precision model has rounded the weights. That error must not enter the update.
-        self._round = Round(self, fields["number"], tensors.read_into(layout.parameters, model))
+        start = tensors.read_into(layout.parameters, weights)
+        self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
 
@@ -149,9 +161,11 @@ class Run:
             if self._final_metrics is not None:
                 self._channel.send("reply", metrics=self._final_metrics)
                 return
-            reason = "left the loop before the run was over"
-            reason += " (to stop early, set evaluation.patience)"
-            if error is not None:
+
+            if error is None:
+                reason = "left the loop before the run was over"
+                reason += " (to stop early, set evaluation.patience)"
+            else:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
             self._channel.send("error", reason=f"the script{where} {reason}")
@@ -190,7 +204,7 @@ class Round:
     def __init__(self, run: Run, number: int, start: Array) -> None:
         self._run = run
         self._start = start
-        self._metrics = dict[str, float]()
+        self._metrics: dict[str, float] = {}
         self.number = number
         self.is_open = True
 
@@ -211,13 +225,16 @@ class Round:
         """
         self._require_open("send")
         run = self._run
-        layout = self._run._layout
-        tensors = self._run._tensors()
+        layout = run._layout
+        tensors = run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
+
+        # Positions of local tensors keep the start values, so their change is zero.
         change = tensors.read_into(layout.parameters, self._start.copy())
         with np.errstate(over="ignore", invalid="ignore"):
             np.subtract(self._start, change, out=change)
             buffers = tensors.read_into(layout.buffers, run._buffers.copy())
+
         for name, values in (*views(layout.parameters, change), *views(layout.buffers, buffers)):
             if not np.isfinite(values).all():
                 self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
@@ -241,10 +258,11 @@ class Round:
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
         require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
+
         count = int(samples)
         earlier = self._run._samples
         self._run._samples = samples
-        if earlier not in (None, count):
+        if earlier is not None and earlier != count:
             change = f"samples changed from {earlier} to {count}"
             self._warn(f"{change}, but only the first count is used")
         return count
@@ -260,7 +278,8 @@ class Round:
 
 def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict[str, float]:
     """Add a user's metrics; raises ValueError if the server would reject them."""
-    check_metrics(merged := earlier | named_numbers(metrics))
+    merged = earlier | named_numbers(metrics)
+    check_metrics(merged)
     for name in metrics:
         if not np.isfinite(merged[name]):
             logger.warning("comlad: the metric %r is %s, and is not reported", name, merged[name])
@@ -270,20 +289,30 @@ def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict
 def _connect(cleanup: ExitStack) -> ScriptChannel:
     """Connect to the process that has started this script, or start a comlad-device."""
     # A script's own child processes must not inherit the invitation.
-    if not (invitation := os.environ.pop(INVITATION, "")):
-        command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
-        # In a new session, Ctrl-C reaches only the script. The device exits with the channel.
-        process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
-        cleanup.callback(_wait_for_exit, process)
-        assert process.stdout is not None
-        with process.stdout:
-            if not (invitation := process.stdout.readline().decode().strip()):
-                raise ComladError("comlad-device could not be started; see its message above")
+    invitation = os.environ.pop(INVITATION, "")
+    if not invitation:
+        invitation = _start_device(cleanup)
+
     channel = ScriptChannel.connect(invitation)
     cleanup.callback(channel.close)
     if hasattr(os, "register_at_fork"):  # otherwise workers keep a killed script's channel open
         os.register_at_fork(after_in_child=channel.close)
     return channel
+
+
+def _start_device(cleanup: ExitStack) -> str:
+    """Start a comlad-device process, and return its invitation."""
+    command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
+    # In a new session, Ctrl-C reaches only the script. The device exits with the channel.
+    process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
+    cleanup.callback(_wait_for_exit, process)
+
+    assert process.stdout is not None
+    with process.stdout:
+        invitation = process.stdout.readline().decode().strip()
+    if not invitation:
+        raise ComladError("comlad-device could not be started; see its message above")
+    return invitation
 
 
 def _wait_for_exit(process: Popen[bytes]) -> None:
@@ -297,7 +326,9 @@ def _wait_for_exit(process: Popen[bytes]) -> None:
 
 def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:
     shapes = {**layout.parameters, **layout.buffers}
-    if unused := {name: shapes[name] for name in shapes.keys() & (tensors.local | tensors.frozen)}:
+    never_updated = tensors.local | tensors.frozen
+    unused = {name: shape for name, shape in shapes.items() if name in never_updated}
+    if unused:
         yield (
             f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
             "local or frozen here, so this device never updates them; to save their bytes, create "
