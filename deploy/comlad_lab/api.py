@@ -22,6 +22,7 @@ from comlad.aggregation import Aggregation
 from comlad.config import invalid, require, require_packages, unknown
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
+    Prepared,
     changed_tables,
     describe_filled_in,
     prepare,
@@ -49,6 +50,8 @@ if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
 __all__ = ["FinishedRun", "FinishedStudy", "run", "study"]
 
 logger = logging.getLogger(__name__)
+
+_CHECKPOINT_EVERY = 50  # the default of `comlad run`
 
 
 @contextmanager
@@ -110,37 +113,57 @@ def run(
     is_local = engine == "inprocess"
     if on_round and not is_local:
         raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
-    changed = _assignments(changes, is_local)
-    if isinstance(experiment, Mapping):
-        tables = changed_tables(_plain(experiment, is_local), changed, Path.cwd())
-        prepared = prepare(read_experiment(tables, Path.cwd()))
-    else:
-        prepared = prepare(read_experiment_file(Path(experiment), changed))
-    every = 0 if out is None else 50  # as in `comlad run`
+
+    prepared = _prepare(experiment, changes, is_local=is_local)
     settings = RunSettings(
-        engine, data=data, report=report, checkpoint_every=every, resume=resume, overwrite=overwrite
+        engine=engine,
+        data=data,
+        report=report,
+        checkpoint_every=0 if out is None else _CHECKPOINT_EVERY,
+        resume=resume,
+        overwrite=overwrite,
     )
     prepared = ready_to_run(prepared, Path(out or ""), settings)
-    for line in describe_filled_in(prepared.experiment) if progress else ():
-        print(line, file=sys.stderr)
+    if progress:
+        for line in describe_filled_in(prepared.experiment):
+            print(line, file=sys.stderr)
+
+    name = prepared.experiment.name
     with (
         TemporaryDirectory(prefix="comlad-") as scratch,
-        shown_progress(prepared.experiment.name, prepared.experiment.rounds, not progress) as show,
+        shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show,
     ):
 
         def watch(event: dict[str, Any]) -> None:
             show(event)
-            if on_round and event["event"] == "round" and (metrics := metrics_from_json(event)):
-                on_round(event["round"] + 1, metrics)
+            if on_round and event["event"] == "round":
+                metrics = metrics_from_json(event)
+                if metrics:
+                    on_round(event["round"] + 1, metrics)
 
         directory = Path(scratch if out is None else out)
         run_prepared(prepared, directory, settings, watch)
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
+
     check_steps(finished.summary)
     for warning in finished.summary.get("warnings", ()):
         logger.warning("%s", warning)
     return finished
+
+
+def _prepare(
+    experiment: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None,
+    *,
+    is_local: bool,
+) -> Prepared:
+    """Read an experiment from a dict or a file, apply the changes, and prepare it."""
+    assignments = _assignments(changes, is_local)
+    if isinstance(experiment, Mapping):
+        tables = changed_tables(_plain(experiment, is_local), assignments, Path.cwd())
+        return prepare(read_experiment(tables, Path.cwd()))
+    return prepare(read_experiment_file(Path(experiment), assignments))
 
 
 @_short_errors()
@@ -175,10 +198,17 @@ def study(
     require_packages("a study", *STUDY_PACKAGES)
     from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
-    source = _plain(study, False) if isinstance(study, Mapping) else find_study(Path(study))
-    read = Changes(_assignments(changes, False), seeds, pdf=pdf).read_checked(source)
-    directory = Path("out", read.name) if out is None else Path(out)
-    report = Report(complete_study(read, directory, RunOptions(jobs, on, hidden=not progress)))
+    source = (
+        _plain(study, is_local=False) if isinstance(study, Mapping) else find_study(Path(study))
+    )
+    assignments = _assignments(changes, is_local=False)
+    definition = Changes(assignments, seeds, pdf=pdf).read_checked(source)
+
+    directory = Path("out", definition.name) if out is None else Path(out)
+    options = RunOptions(jobs, on, hidden=not progress)
+    results = complete_study(definition, directory, options)
+
+    report = Report(results)
     report.write(directory)
     report.results.log_warnings()
     if not report.results.finished:
@@ -211,8 +241,12 @@ class FinishedRun:
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self.summary: dict[str, Any] = reader.ended()
-        claims = enumerate(reader.totals.claimed)
-        self.site_metrics = {i: dict(each["metrics"]) for i, each in claims if "metrics" in each}
+
+        self.site_metrics: dict[int, dict[str, Any]] = {}
+        for device, claims in enumerate(reader.totals.claimed):
+            if "metrics" in claims:
+                self.site_metrics[device] = dict(claims["metrics"])
+
         self.best_model: NDArray[np.float64] | None = None
         if "best" in self.summary:
             self.best_model = np.load(directory / BEST / "model.npy")
@@ -227,15 +261,17 @@ class FinishedRun:
         require_packages("a figure", "matplotlib")
         from comlad_lab.figures import COLORS, drawing
 
-        names = metrics or [*self.metrics] or ["loss"]
-        with drawing(4.4 * len(names), 2.8) as figure:
+        names = metrics or list(self.metrics) or ["loss"]
+        with drawing(width=4.4 * len(names), height=2.8) as figure:
             figure.subplots_adjust(wspace=0.28)
-            for number, name in enumerate(names, 1):
+            for number, name in enumerate(names, start=1):
                 if name not in self.metrics:
                     raise unknown("metric", name, self.metrics)
-                points = np.array([(row["rounds"], row.get(name)) for row in self._rows], float)
+                rounds = np.array([row["rounds"] for row in self._rows], float)
+                values = np.array([row.get(name) for row in self._rows], float)
+                is_finite = np.isfinite(values)  # rounds without an evaluation are NaN
                 axes = figure.add_subplot(1, len(names), number, xlabel="rounds", ylabel=name)
-                axes.plot(*points[np.isfinite(points[:, 1])].T, color=COLORS[3])
+                axes.plot(rounds[is_finite], values[is_finite], color=COLORS[3])
         return figure
 
     def class_histogram(self) -> "StyledFigure":
@@ -244,7 +280,8 @@ class FinishedRun:
         return draw_histograms({"": self._classes})
 
     def __repr__(self) -> str:
-        return (f"data: {self._data}\n" if self._data else "") + describe_summary(self.summary)
+        summary = describe_summary(self.summary)
+        return f"data: {self._data}\n{summary}" if self._data else summary
 
     def _repr_html_(self) -> str:
         html = f"<pre>{escape(repr(self))}</pre>"
@@ -280,8 +317,9 @@ class FinishedStudy:
         return self._report.figure(name)
 
     def _repr_markdown_(self) -> str:
-        lines = self._report.page(level=4).split("\n\n")
-        return "\n\n".join(line for line in lines if not line.startswith("!["))
+        paragraphs = self._report.page(level=4).split("\n\n")
+        without_images = [text for text in paragraphs if not text.startswith("![")]
+        return "\n\n".join(without_images)
 
     __repr__ = _repr_markdown_
 
@@ -293,16 +331,24 @@ def _plain(value: Any, is_local: bool, key: str = "") -> Any:
     process (`is_local`), a component may be of any class.
     """
     if isinstance(value, Aggregation):
-        return _plain(value.rule, is_local, key) | _plain({"before": value.before}, is_local)
+        rule = _plain(value.rule, is_local, key)
+        preaggregators = _plain({"before": value.before}, is_local)
+        return rule | preaggregators
     if isinstance(value, Mapping):
-        return {str(k): _plain(v, is_local, str(k)) for k, v in value.items() if v is not None}
+        table = {}
+        for name, item in value.items():
+            if item is not None:
+                table[str(name)] = _plain(item, is_local, key=str(name))
+        return table
     if isinstance(value, list | tuple | range):
         return [_plain(item, is_local, key) for item in value]
     if isinstance(value, os.PathLike):
         return str(Path(value).absolute())
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
-    return value if isinstance(value, str | int | float) else _component_table(value, is_local, key)
+
+    is_scalar = isinstance(value, str | int | float)
+    return value if is_scalar else _component_table(value, is_local, key)
 
 
 def _assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]:
@@ -310,26 +356,31 @@ def _assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]
 
     As in a study axis, a dict without a `kind` changes only the keys that it contains.
     """
-    found: list[str] = []
+    assignments: list[str] = []
     for key, value in (changes or {}).items():
         if value is None:
             message = f"{key} cannot be set to None; to unset it, remove it from the experiment"
             raise ConfigError(message, key=key)
         if isinstance(value, Mapping) and not replaces_table(key, value):
-            found += _assignments({f"{key}.{k}": v for k, v in value.items()}, is_local)
+            nested = {f"{key}.{name}": item for name, item in value.items()}
+            assignments += _assignments(nested, is_local)
         else:
-            found.append(f"{key}={_inline(_plain(value, is_local, key))}")
-    return found
+            toml = _inline(_plain(value, is_local, key))
+            assignments.append(f"{key}={toml}")
+    return assignments
 
 
 def _component_table(component: Any, is_local: bool, key: str) -> Any:
-    name = key.rpartition(".")[2]
-    registry = REGISTRIES.get("preaggregators" if name == "before" else f"{name}s")
+    """Convert a component such as `Krum()` to the table that configures it."""
+    last_key = key.rpartition(".")[2]
+    family = "preaggregators" if last_key == "before" else f"{last_key}s"
+    registry = REGISTRIES.get(family)
     if registry is None:
         hint = 'pass a function as "./FILE.py:NAME"'
         raise invalid(key, component, "must be a TOML-compatible value", hint, code="wrong-type")
     if isinstance(component, type) or not is_dataclass(component):
         raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
+
     registry.admit(component)
     table = _plain(registry.write(component), is_local)
     class_name = type(component).__name__
@@ -337,10 +388,13 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
         fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
         message = f"{key}: other processes cannot import {class_name}; {fix}"
         raise ConfigError(message, key=key, code="conflict")
+
     # The run rebuilds the component from the table, which contains only the dataclass fields.
     for name, value in getattr(component, "__dict__", {}).items():
-        is_setting = name not in table and isinstance(value, int | float | str | np.generic)
-        if is_setting and repr(getattr(registry.read(table), name, None)) != repr(value):
+        if name in table or not isinstance(value, int | float | str | np.generic):
+            continue
+        rebuilt_value = getattr(registry.read(table), name, None)
+        if repr(rebuilt_value) != repr(value):
             message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
             raise ConfigError(message, key=f"{key}.{name}")
     return table
@@ -349,7 +403,10 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
 def _inline(value: Any) -> str:
     """Format a value as single-line TOML; tomli_w cannot write inline tables."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{_inline(k)} = {_inline(v)}" for k, v in value.items()) + "}"
+        pairs = [f"{_inline(key)} = {_inline(item)}" for key, item in value.items()]
+        return "{" + ", ".join(pairs) + "}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_inline, value))}]"
-    return repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
+        return "[" + ", ".join(_inline(item) for item in value) + "]"
+    if isinstance(value, float):
+        return repr(value)  # TOML spells inf and nan as Python does, unlike JSON
+    return json.dumps(value, ensure_ascii=False)

@@ -18,6 +18,8 @@ from comlad_lab.commands import COMMANDS, Command
 
 logger = logging.getLogger(__name__)
 
+_INTERRUPTED = 130  # the exit status that shells use for Ctrl-C
+
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command. The exit status is 2 for invalid input, 1 for a failure, 130 for Ctrl-C."""
@@ -27,40 +29,62 @@ def main(arguments: list[str] | None = None) -> None:
     configure_grpc()
     skip_collection_at_exit()
     keep_freed_memory()
+
     try:
-        with exit_in_time(130, lambda reason: print(f"comlad: {reason}", file=sys.stderr)):
+        with exit_in_time(_INTERRUPTED, _print_error):
             _call(options.pop("command"), options)
     except KeyboardInterrupt:
-        print("comlad: interrupted; the results so far are kept", file=sys.stderr)
-        sys.exit(130)
+        _print_error("interrupted; the results so far are kept")
+        sys.exit(_INTERRUPTED)
     except BrokenPipeError:  # for example when piped into head
         sys.stderr.close()
         sys.exit(1)
     except Exception as error:
         logger.debug("failed", exc_info=True)
-        reason = error if isinstance(error, ComladError | OSError) else describe_exception(error)
-        print(f"comlad: {reason}", file=sys.stderr)
-        status = getattr(error, "status", 1) if isinstance(error, ComladError) else 1
-        sys.exit(2 if isinstance(error, ConfigError) else status)
+        is_expected = isinstance(error, ComladError | OSError)
+        _print_error(str(error) if is_expected else describe_exception(error))
+        sys.exit(_exit_status(error))
+
+
+def _print_error(reason: str) -> None:
+    print(f"comlad: {reason}", file=sys.stderr)
+
+
+def _exit_status(error: Exception) -> int:
+    if isinstance(error, ConfigError):
+        return 2
+    if isinstance(error, ComladError):
+        return getattr(error, "status", 1)
+    return 1
 
 
 def _call(command: Command, options: dict[str, Any]) -> None:
     require_packages(f"the command {command.name}", *command.packages)
     if "set" in options:
         options["assignments"] = options.pop("set")
-    output = resolve_name(command.function)(**options)
-    for line in [output] if isinstance(output, str) else output or ():
-        print(line, flush=True)
+
+    function = resolve_name(command.function)
+    output = function(**options)
+    if isinstance(output, str):
+        print(output, flush=True)
+    elif output is not None:
+        for line in output:
+            print(line, flush=True)
 
 
 def completion_script(shell: str) -> str:
+    """Return the script that makes a shell complete commands, options and paths."""
     import shtab
 
     parser = _parser()
-    (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
-    for action in (each for command in commands.values() for each in command._actions):
-        if not action.choices and (action.type is Path or not action.option_strings):
-            action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
+    subparsers = next(
+        action.choices for action in parser._actions if isinstance(action.choices, dict)
+    )
+    for subparser in subparsers.values():
+        for action in subparser._actions:
+            is_positional = not action.option_strings
+            if not action.choices and (action.type is Path or is_positional):
+                action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
     return str(shtab.complete(parser, shell))
 
 
@@ -76,13 +100,16 @@ def _parser() -> argparse.ArgumentParser:
         choices=["debug", "info", "warning", "error"],
         help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
-    commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
-    for each in COMMANDS:
-        own = commands.add_parser(each.name, help=each.summary, description=each.description)
-        own.settings = each.settings
-        own.set_defaults(command=each)
-        for add in each.options:
-            add(own)
+
+    subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
+    for command in COMMANDS:
+        subparser = subparsers.add_parser(
+            command.name, help=command.summary, description=command.description
+        )
+        subparser.settings = command.settings
+        subparser.set_defaults(command=command)
+        for add_option in command.options:
+            add_option(subparser)
     return parser
 
 

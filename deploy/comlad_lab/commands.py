@@ -16,17 +16,26 @@ class Command:
     """A subcommand, which passes its options to a function as keyword arguments.
 
     The function may return a string or an iterator of lines to print.
+
+    Args:
+        name: The name on the command line.
+        function: "MODULE:NAME". It is imported on use, so that other commands start quickly.
+        summary: The line in `comlad --help`.
+        description: The paragraph in the command's own help.
+        options: Each one adds an argument to the command's parser.
+        packages: The optional modules that the function requires.
+        settings: The name in --set of each supported experiment key; None if the command accepts
+            all keys of an experiment.
     """
 
     def __init__(
         self,
         name: str,
-        function: str,  # "MODULE:NAME"; imported on use, so that other commands start quickly
+        function: str,
         summary: str,
         description: str,
         *options: Option,
-        packages: Sequence[str] = (),  # the optional modules that the function requires
-        # The name in --set of each supported experiment key; None if the command takes experiments.
+        packages: Sequence[str] = (),
         settings: Mapping[str, str] | None = MappingProxyType({}),
     ) -> None:
         self.name = name
@@ -40,25 +49,33 @@ class Command:
 
 def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option:
     """An argument that takes a value. Its default, if any, is appended to the help text."""
-    help += " (default: %(default)s)" if "default" in settings else ""
+    if "default" in settings:
+        help += " (default: %(default)s)"
     return lambda parser: parser.add_argument(name, metavar=metavar, help=help, **settings)
 
 
 def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
+    """An option that may be repeated; its values are collected in a list."""
     meaning, marker, default = help.partition(" (default: ")
     help = f"{meaning}; may be repeated{marker}{default}"
-    settings |= {"action": "append", "default": [], "help": help}
+    settings.update(action="append", default=[], help=help)
     return lambda parser: parser.add_argument(name, metavar=metavar, **settings)
 
 
 def flag(name: str, help: str, dest: str | None = None, action: str = "store_true") -> Option:
+    """An option that takes no value."""
     return lambda parser: parser.add_argument(name, help=help, dest=dest, action=action)
 
 
 STUDY_PACKAGES = ("matplotlib", "rich", "scipy")
 TRACKERS = ("tensorboard", "mlflow", "wandb")
 _ENGINES = ("processes", "inprocess")
-_SPLIT_KEYS = {"seed": "data_seed", **{f"problem.{x}": x for x in ("split", "label", "held_out")}}
+_SPLIT_KEYS = {
+    "seed": "data_seed",
+    "problem.split": "split",
+    "problem.label": "label",
+    "problem.held_out": "held_out",
+}
 _JSON = flag("--json", "print the output as JSON", dest="as_json")
 _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)", type=int)
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
@@ -74,7 +91,9 @@ COMMANDS = (
         option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
         option("--rounds", "T", "rounds per method", type=int, default=300),
         option("--seed", "S", "random seed", type=int, default=0),
-        flag("--no-dashboard", "do not serve the dashboard", "dashboard", "store_false"),
+        flag(
+            "--no-dashboard", "do not serve the dashboard", dest="dashboard", action="store_false"
+        ),
         _JSON,
         packages=(*STUDY_PACKAGES, "sklearn"),
     ),
@@ -111,7 +130,7 @@ COMMANDS = (
             type=Path,
         ),
         option("--track", None, "log metrics to this tracker during the run", choices=TRACKERS),
-        flag("--open", "open the live dashboard in a browser", "dashboard"),
+        flag("--open", "open the live dashboard in a browser", dest="dashboard"),
         _JSON,
         settings=None,
     ),
@@ -318,7 +337,7 @@ COMMANDS = (
         "a non-loopback address, the URL contains an access token.",
         option("directory", "DIR", "directory of runs", nargs="?", type=Path, default=Path("out")),
         option("--listen", "HOST:PORT", "address (default: 127.0.0.1:8080, or a free port)"),
-        flag("--open", "open the dashboard in a browser", "in_browser"),
+        flag("--open", "open the dashboard in a browser", dest="in_browser"),
     ),
     Command(
         "track",

@@ -46,28 +46,36 @@ class StyledFigure(Figure):
     """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
 
     def savefig(self, fname: Any, **options: Any) -> None:
+        options = {"bbox_inches": "tight", "pad_inches": 0.12, **options}
         with matplotlib.rc_context(_STYLE):
-            super().savefig(fname, **{"bbox_inches": "tight", "pad_inches": 0.12, **options})
+            super().savefig(fname, **options)
 
     def write(self, path: Path) -> None:
         """Save the figure as a .png or .pdf file whose bytes do not depend on the date."""
-        self.savefig(path, metadata={"CreationDate": None} if path.suffix == ".pdf" else None)
+        metadata = {"CreationDate": None} if path.suffix == ".pdf" else None
+        self.savefig(path, metadata=metadata)
 
     @matplotlib.rc_context(_STYLE)
     def add_heading(self, title: str, caption: str) -> None:
         """Write a title and a caption above everything that has been drawn."""
         box = self.get_tightbbox()  # in inches
-        width = round(max(box.width, 6) / _CHARACTER_INCHES)
-        lines = [fill(line, width, break_on_hyphens=False) for line in caption.splitlines()]
+        columns = round(max(box.width, 6) / _CHARACTER_INCHES)
+        paragraphs = [fill(line, columns, break_on_hyphens=False) for line in caption.splitlines()]
+        wrapped_caption = "\n".join(paragraphs)
+        wrapped_title = fill(title, round(0.75 * columns))  # its font is larger
+
         # Cropping the figure shifts coordinates in inches, but not fractions of the figure.
-        x = box.x0 / self.get_figwidth()
-        y = (box.y1 + 0.12) / self.get_figheight()
-        self.text(x, y, "\n".join(lines), va="bottom", fontsize=8.5, color="#555555")
-        y += (0.04 + _CAPTION_INCHES * len("\n".join(lines).splitlines())) / self.get_figheight()
-        self.text(x, y, fill(title, round(0.75 * width)), va="bottom", weight="bold")
+        left = box.x0 / self.get_figwidth()
+        caption_bottom = (box.y1 + 0.12) / self.get_figheight()
+        caption_inches = 0.04 + _CAPTION_INCHES * len(wrapped_caption.splitlines())
+        title_bottom = caption_bottom + caption_inches / self.get_figheight()
+
+        self.text(left, caption_bottom, wrapped_caption, va="bottom", fontsize=8.5, color="#555555")
+        self.text(left, title_bottom, wrapped_title, va="bottom", weight="bold")
 
     def _repr_png_(self) -> bytes:
-        self.savefig(content := BytesIO(), format="png", dpi=100)
+        content = BytesIO()
+        self.savefig(content, format="png", dpi=100)
         return content.getvalue()
 
 

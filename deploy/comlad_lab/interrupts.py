@@ -19,7 +19,8 @@ def defer_interrupts() -> Iterator[Callable[[], None]]:
     A second signal raises KeyboardInterrupt immediately. It is raised only once, so that further
     signals cannot stop an interrupted run from writing its results.
     """
-    received = raised = False
+    received = False
+    raised = False
 
     def handle(number: int) -> None:
         nonlocal received
@@ -46,6 +47,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
 
     Another Ctrl-C also cancels its cleanup.
     """
+    # Completes with a function that cancels the work from a different thread.
     canceller: Future[Callable[[], object]] = Future()
 
     async def run() -> T:
@@ -70,7 +72,8 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
             return thread.submit(asyncio.run, run()).result()
         except KeyboardInterrupt:
             with suppress(RuntimeError):  # the loop has just closed
-                canceller.result()()
+                cancel_work = canceller.result()
+                cancel_work()
             raise
 
 

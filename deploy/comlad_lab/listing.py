@@ -19,54 +19,90 @@ from comlad.network import PROFILES
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
 
-_ON_DEVICES = PROBLEMS, CODINGS, ESTIMATORS, COMPRESSORS, ATTACKS
-_ON_SERVER = PREAGGREGATORS, AGGREGATORS, STEPS
-REGISTRIES: dict[str, Registry[Any]] = {x.family: x for x in (*_ON_DEVICES, *_ON_SERVER, PRESETS)}
+REGISTRIES: dict[str, Registry[Any]] = {
+    registry.family: registry
+    for registry in (
+        PROBLEMS,
+        CODINGS,
+        ESTIMATORS,
+        COMPRESSORS,
+        ATTACKS,
+        PREAGGREGATORS,
+        AGGREGATORS,
+        STEPS,
+        PRESETS,
+    )
+}
 
 
 def list_components(family: str | None, *, as_json: bool) -> None:
-    if family is not None and family not in (known := [*REGISTRIES, "profiles"]):
+    """Print the components of one family, such as "aggregators", or of all families."""
+    known = [*REGISTRIES, "profiles"]
+    if family is not None and family not in known:
         raise unknown("family", family, known)
-    described = {name: _describe_family(registry) for name, registry in REGISTRIES.items()}
-    described["profiles"] = map(_describe_profile, PROFILES)
-    families = {name: [*entries] for name, entries in described.items() if family in (None, name)}
+
+    selected = known if family is None else [family]
+    families = {}
+    for name in selected:
+        if name == "profiles":
+            families[name] = [_describe_profile(profile) for profile in PROFILES]
+        else:
+            families[name] = list(_describe_family(REGISTRIES[name]))
+
     if as_json:
         print(json.dumps(families, indent=2))
         return
     for name, components in families.items():
         print(name)
         for component in components:
-            parameters = ", ".join(
-                key if value["required"] else f"{key} = {json.dumps(value['default'])}"
-                for key, value in component["parameters"].items()
-            )
-            package = "" if component["package"] == "comlad" else f"  [{component['package']}]"
-            print(f"  {component['kind']}({parameters}){package}\n      {component['summary']}")
+            print(_format_component(component))
+
+
+def _format_component(component: dict[str, Any]) -> str:
+    parameters = []
+    for name, parameter in component["parameters"].items():
+        if parameter["required"]:
+            parameters.append(name)
+        else:
+            parameters.append(f"{name} = {json.dumps(parameter['default'])}")
+
+    signature = f"{component['kind']}({', '.join(parameters)})"
+    if component["package"] != "comlad":
+        signature += f"  [{component['package']}]"
+    return f"  {signature}\n      {component['summary']}"
 
 
 def _describe_family(registry: Registry[Any]) -> Iterator[dict[str, Any]]:
-    yield from (describe_component(registry, kind) for kind in registry.kinds())
+    for kind in registry.kinds():
+        yield describe_component(registry, kind)
     for kind, package in registry.shadowed().items():
         summary = f"Ignored: comlad has a built-in {kind!r}. Rename this one to use it."
         yield {"kind": kind, "summary": summary, "package": package, "parameters": {}}
 
 
 def describe_component(registry: Registry[Any], kind: str) -> dict[str, Any]:
+    """Describe a component as JSON; if it cannot be loaded, its summary is the error."""
     try:
         component = registry.lookup(kind)
     except ConfigError as error:
         return {"kind": kind, "summary": str(error), "package": "broken", "parameters": {}}
-    summary = " ".join((inspect.getdoc(component) or "").split("\n\n")[0].split())
+
+    docstring = inspect.getdoc(component) or ""
+    first_paragraph = docstring.split("\n\n")[0]
+    summary = " ".join(first_paragraph.split())
     package = component.__module__.partition(".")[0]
     hints = get_type_hints(component)
-    parameters = {x.name: _parameter(hints[x.name], x.default) for x in fields(component)}
+    parameters = {
+        field.name: _parameter(hints[field.name], field.default) for field in fields(component)
+    }
     return {"kind": kind, "summary": summary, "package": package, "parameters": parameters}
 
 
 def _describe_profile(name: str) -> dict[str, Any]:
-    keys = PROFILES[name]._asdict()
-    summary = f"A link for [network] profile. Source: {keys.pop('source')}."
-    parameters = {key: _parameter(type(value), value) for key, value in keys.items()}
+    settings = PROFILES[name]._asdict()
+    source = settings.pop("source")
+    summary = f"A link for [network] profile. Source: {source}."
+    parameters = {key: _parameter(type(value), value) for key, value in settings.items()}
     return {"kind": name, "summary": summary, "package": "comlad", "parameters": parameters}
 
 
@@ -77,7 +113,7 @@ def _parameter(hint: Any, default: Any) -> dict[str, Any]:
 
 def _type_name(hint: Any) -> str:
     if get_origin(hint) is Union:  # Python prints a union with a Literal as Union[…]
-        return " | ".join(map(_type_name, get_args(hint)))
+        return " | ".join(_type_name(member) for member in get_args(hint))
     if hint is NoneType:
         return "None"
     return hint.__name__ if isinstance(hint, type) else str(hint).replace("typing.", "")

@@ -22,33 +22,48 @@ _RUN_DIRECTORIES = (AUDITS, EXPORTED, "checkpoints")
 
 def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> None:
     """Write the predictions to `out` or stdout. In CSV mode, the metrics go to stderr."""
-    inputs = [run / name for name in (*_RUN_FILES, *_RUN_DIRECTORIES)]
-    if out is not None and out.exists():  # a new file in a data directory is harmless
-        inputs.append(Path(data))
-    if out is not None and any(out.resolve().is_relative_to(path.resolve()) for path in inputs):
-        message = f"--out {out} is part of the run or of the input data; choose a different file"
-        raise ConfigError(message, key="--out", code="exists")
+    if out is not None:
+        _check_not_an_input(out, run, Path(data))
+
     model = load_model(run)
     summary = read_summary(run) or {}
-    for warning in filter(None, [summary.get("stopped"), *summary.get("warnings", ())]):
-        logger.warning("the run in %s reported: %s", run, warning)
+    for warning in (summary.get("stopped"), *summary.get("warnings", ())):
+        if warning:
+            logger.warning("the run in %s reported: %s", run, warning)
+
     prediction = model.predict(data)
-    text = (_as_json if as_json else _as_csv)(model.encoding, prediction)
+    encode = _as_json if as_json else _as_csv
+    text = encode(model.encoding, prediction)
     if out is None:
         sys.stdout.write(text)
     else:
         write_file(out, text)
+
     if not as_json:
+        heading = f"{len(prediction.labels):,} samples"
+        if prediction.unscored:
+            heading += f"; no metrics: {prediction.unscored}"
         scores = describe_scores(prediction.metrics, prediction.recall)
-        remark = prediction.unscored and f"; no metrics: {prediction.unscored}"
-        print(f"{len(prediction.labels):,} samples{remark}", *scores, sep="\n", file=sys.stderr)
+        print(heading, *scores, sep="\n", file=sys.stderr)
+
+
+def _check_not_an_input(out: Path, run: Path, data: Path) -> None:
+    inputs = [run / name for name in (*_RUN_FILES, *_RUN_DIRECTORIES)]
+    if out.exists():  # a new file in a data directory is harmless
+        inputs.append(data)
+    if any(out.resolve().is_relative_to(path.resolve()) for path in inputs):
+        message = f"--out {out} is part of the run or of the input data; choose a different file"
+        raise ConfigError(message, key="--out", code="exists")
 
 
 def _as_csv(encoding: Encoding, prediction: Prediction) -> str:
-    rows = [[encoding.label, *(f"p({name})" for name in encoding.classes or ())]]
-    for row, label in enumerate(prediction.labels.tolist()):
-        probabilities = () if prediction.probabilities is None else prediction.probabilities[row]
-        rows.append([label, *(f"{each:.6g}" for each in probabilities)])
+    probability_columns = [f"p({name})" for name in encoding.classes or ()]
+    rows = [[encoding.label, *probability_columns]]
+    for sample, label in enumerate(prediction.labels.tolist()):
+        row = [label]
+        if prediction.probabilities is not None:
+            row += [f"{probability:.6g}" for probability in prediction.probabilities[sample]]
+        rows.append(row)
     return csv_text(rows)
 
 
@@ -57,6 +72,7 @@ def _as_json(encoding: Encoding, prediction: Prediction) -> str:
     if prediction.unscored:
         table["unscored"] = prediction.unscored
     if prediction.probabilities is not None:
-        table |= {"classes": encoding.class_values.tolist(), "recall": prediction.recall}
+        table["classes"] = encoding.class_values.tolist()
+        table["recall"] = prediction.recall
         table["probabilities"] = prediction.probabilities.tolist()
     return json.dumps(table) + "\n"

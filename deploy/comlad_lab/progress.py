@@ -18,8 +18,14 @@ Show = Callable[[int, str], object]
 
 _REFRESH_S = 0.2
 _LINE_S = 30.0
-_FORMATS = {"loss": ".4g", "held_out_loss": ".4g", "accuracy": ".3f", "perplexity": ".4g"}
-_FORMATS["attack_success_rate"] = ".3f"
+_FORMATS = {
+    "loss": ".4g",
+    "held_out_loss": ".4g",
+    "accuracy": ".3f",
+    "perplexity": ".4g",
+    "attack_success_rate": ".3f",
+}
+_MAX_SITE_METRICS = 3
 
 
 @contextmanager
@@ -30,10 +36,13 @@ def progress(
 
     Without a terminal, only a slow run prints progress: one line every 30 seconds.
     """
-    display = None if hidden else progress_bar(rounds) or (_lines(rounds) if is_slow else None)
+    display = None if hidden else progress_bar(rounds)
+    if display is None and is_slow and not hidden:
+        display = _lines(rounds)
     if display is None:
         yield lambda event: None
         return
+
     done = 0
     discarded = 0
     texts = {"name": name}
@@ -44,17 +53,12 @@ def progress(
             discarded += event["discarded"]
         elif event.get("event") == "round":
             done = event["round"] + 1 - discarded
-            values = {**event.get("metrics", {}), **event}
-            for metric in filter(values.__contains__, _FORMATS):
-                value = math.nan if values[metric] is None else values[metric]
-                texts[metric] = f"{metric} {value:{_FORMATS[metric]}}"
-            if sites := event.get("sites"):
-                texts["sites"] = ", ".join(describe_metrics(site_metrics(sites))[:3])
+            texts.update(_metric_texts(event))
             show(done, ", ".join(texts.values()))
 
     def show_evaluation(record: logging.LogRecord) -> bool:
         show(done, ", ".join([*texts.values(), record.getMessage()]))
-        return False
+        return False  # as a logging filter, this keeps the record out of the log
 
     logger = logging.getLogger("comlad.evaluation")  # long evaluations log their progress
     with display as show:
@@ -68,11 +72,28 @@ def progress(
             logger.setLevel(logging.NOTSET)
 
 
+def _metric_texts(event: dict[str, Any]) -> dict[str, str]:
+    """Format the metrics of a round's event, by name."""
+    values = {**event.get("metrics", {}), **event}
+    texts = {}
+    for metric, number_format in _FORMATS.items():
+        if metric in values:
+            value = math.nan if values[metric] is None else values[metric]
+            texts[metric] = f"{metric} {value:{number_format}}"
+
+    if event.get("sites"):
+        site_texts = describe_metrics(site_metrics(event["sites"]))
+        texts["sites"] = ", ".join(site_texts[:_MAX_SITE_METRICS])
+    return texts
+
+
 def progress_bar(total: int) -> AbstractContextManager[Show] | None:
     """A progress bar for the notebook or terminal; None if there is neither."""
     if "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel"):
         return _notebook_bar(total)
-    return _terminal_bar(total) if sys.stderr.isatty() and find_spec("rich") else None
+    if sys.stderr.isatty() and find_spec("rich"):
+        return _terminal_bar(total)
+    return None
 
 
 @contextmanager
@@ -81,9 +102,13 @@ def _terminal_bar(total: int) -> Iterator[Show]:
     from rich.console import Console
     from rich.table import Column
 
-    columns = bars.BarColumn(16), bars.MofNCompleteColumn(), bars.TimeRemainingColumn()
-    text = bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False))
-    with bars.Progress(*columns, text, console=Console(stderr=True), transient=True) as bar:
+    columns = (
+        bars.BarColumn(bar_width=16),
+        bars.MofNCompleteColumn(),
+        bars.TimeRemainingColumn(),
+        bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False)),
+    )
+    with bars.Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=total)
         yield lambda done, description: bar.update(task, completed=done, description=description)
 
@@ -120,7 +145,8 @@ def _notebook_bar(total: int) -> Iterator[Show]:
 
     def show(done: int, text: str) -> None:
         nonlocal due
-        if (now := time.monotonic()) >= due:
+        now = time.monotonic()
+        if now >= due:
             due = now + _REFRESH_S
             text = f"{done}/{total} {text}"
             bar = f'<progress value="{done}" max="{total}"></progress> {escape(text)}'

@@ -34,6 +34,8 @@ _SCRIPT_MEMORY = (
 
 @dataclass(frozen=True, slots=True)
 class ReplayResult:
+    """The comparison of a replay with its recorded run; `str` explains it in one line."""
+
     equal: bool  # the replay produced the recorded model
     model_sha256: str
     absences: int  # the missing and rejected replies, which the replay also omitted
@@ -47,42 +49,74 @@ class ReplayResult:
             text += f", omitting the {self.absences} missing or rejected replies"
         if self.equal:
             return f"{text}: the same model, bit for bit"
-        ids = write_ids(self.changed_data)
-        changed = ids and f"the sample counts of devices {ids} have changed since the run"
-        different = f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"
-        return "; ".join(filter(None, [different, self.decoding, changed, self.limitation]))
+
+        parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
+        if self.decoding:
+            parts.append(self.decoding)
+        if self.changed_data:
+            ids = write_ids(self.changed_data)
+            parts.append(f"the sample counts of devices {ids} have changed since the run")
+        if self.limitation:
+            parts.append(self.limitation)
+        return "; ".join(parts)
 
 
 def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     """Replay a run whose rounds have all been read; `data` is the value of --data."""
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
-    experiment = prepared.experiment
     totals = run.totals
     file = run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
+
+    undecoded = []
     # The number of BLAS threads affects floating-point rounding.
     with threadpool_limits(1), running_scripts(prepared):
         simulation = Simulation(prepared, participation=participation)
-        failed = [t for t in range(totals.rounds) if simulation.run_round().outcome.decode_failed]
-    recorded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
-    decoding = describe_decoding(recorded, failed)
-    model = model_sha256(simulation.session.state.model, simulation.session.state.buffers)
-    claims = {claim for each in participation for claim in each.samples.items()}
+        for round in range(totals.rounds):
+            if simulation.run_round().outcome.decode_failed:
+                undecoded.append(round)
+
+    recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
+    state = simulation.session.state
+    digest = model_sha256(state.model, state.buffers)
+    equal = digest == run.ended()["model_sha256"]
+    return ReplayResult(
+        equal=equal,
+        model_sha256=digest,
+        absences=totals.faults["missing"] + totals.faults["rejected"],
+        changed_data=_devices_with_changed_data(prepared, simulation, participation),
+        decoding=describe_decoding(recorded_undecoded, undecoded),
+        limitation="" if equal else _limitation(prepared.experiment, participation),
+    )
+
+
+def _devices_with_changed_data(
+    prepared: Prepared, simulation: Simulation, participation: Sequence[Participation]
+) -> list[int]:
+    """The devices whose sample count in the replay differs from a recorded count."""
     counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
-    counts = counts or dict(simulation.session.roster.samples)  # those that scripts have sent
-    changed = {i for i, samples in claims if samples != counts.get(i, samples)}
-    absences = totals.faults["missing"] + totals.faults["rejected"]
-    equal = model == run.ended()["model_sha256"]
-    was_networked = any(each.was_networked for each in participation)
-    limitation = ""
-    if not equal and experiment.uses_scripts:
-        limitation = _SCRIPT_MEMORY
-    elif not equal and was_networked and attackers_have_state(experiment):
-        limitation = _ATTACKER_MEMORY
-    return ReplayResult(equal, model, absences, sorted(changed), decoding, limitation)
+    if not counts:  # training scripts send their own counts
+        counts = dict(simulation.session.roster.samples)
+
+    changed = set()
+    for recorded in participation:
+        for device, samples in recorded.samples.items():
+            if device in counts and counts[device] != samples:
+                changed.add(device)
+    return sorted(changed)
+
+
+def _limitation(experiment: Experiment, participation: Sequence[Participation]) -> str:
+    """Why the record may not suffice for an exact replay; empty if it should."""
+    if experiment.uses_scripts:
+        return _SCRIPT_MEMORY
+    was_networked = any(recorded.was_networked for recorded in participation)
+    if was_networked and attackers_have_state(experiment):
+        return _ATTACKER_MEMORY
+    return ""
 
 
 def attackers_have_state(experiment: Experiment) -> bool:
@@ -96,11 +130,16 @@ def with_recorded_data(
     prepared: Prepared, source: str, participation: Sequence[Participation]
 ) -> Prepared:
     """Load the data of the devices with an accepted reply; the others may never have connected."""
-    count = prepared.experiment.devices.count
-    devices = {device for each in participation for device in each.accepted(count)}
-    reporting = frozenset(device for each in participation for device in each.held_out) & devices
+    accepted: set[int] = set()
+    holding_out: set[int] = set()
+    for recorded in participation:
+        accepted.update(recorded.accepted(prepared.experiment.devices.count))
+        holding_out.update(recorded.held_out)
+    reporting = frozenset(holding_out & accepted)
+
     is_omniscient = getattr(prepared.experiment.attack, "uses_honest_vectors", False)
-    return with_device_data(prepared, source, reporting, None if is_omniscient else sorted(devices))
+    devices = None if is_omniscient else sorted(accepted)  # None loads every device
+    return with_device_data(prepared, source, reporting, devices)
 
 
 def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:
@@ -110,6 +149,7 @@ def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participati
 
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:
+    """The rounds in which decoding failed, among the first `rounds` lines of rounds.jsonl."""
     with reading(file), file.open(encoding="utf-8") as lines:
         records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
         return [record.round for record in records if record.decode_failed]
@@ -117,8 +157,13 @@ def undecoded_in(file: Path, rounds: int) -> list[int]:
 
 def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
     """Compare the undecoded rounds of a run and its replay; empty if they are the same."""
-    differences = {
-        "the replay decoded rounds {}, but the original run did not": {*recorded} - {*replayed},
-        "the original run decoded rounds {}, but the replay did not": {*replayed} - {*recorded},
-    }
-    return "; ".join(text.format(write_ids(sorted(of))) for text, of in differences.items() if of)
+    differences = []
+    only_recorded = sorted(set(recorded) - set(replayed))
+    if only_recorded:
+        ids = write_ids(only_recorded)
+        differences.append(f"the replay decoded rounds {ids}, but the original run did not")
+    only_replayed = sorted(set(replayed) - set(recorded))
+    if only_replayed:
+        ids = write_ids(only_replayed)
+        differences.append(f"the original run decoded rounds {ids}, but the replay did not")
+    return "; ".join(differences)

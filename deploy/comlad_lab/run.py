@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -15,7 +14,7 @@ from comlad.errors import RoundError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, run_warnings, with_device_data
 from comlad.rounds import process_groups
-from comlad.runs import Participation
+from comlad.runs import Participation, RoundRecord
 from comlad.session import Simulation
 from comlad_deploy.processes import Watch, run_processes
 from comlad_deploy.scripts import running_scripts
@@ -69,33 +68,52 @@ def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> 
         prepared = with_recorded_data(prepared, data, recorded)
     elif data is not None:
         prepared = with_local_data(prepared, data, report=settings.report)
+
     prepared.check_device_data()
-    weights = prepared.check_weights() if recorded is None else []  # a replay has recorded weights
-    for warning in (*run_warnings(prepared), *weights):
+    # A replay uses the recorded weights, which need no check.
+    weight_warnings = prepared.check_weights() if recorded is None else []
+    for warning in (*run_warnings(prepared), *weight_warnings):
         logger.warning("%s", warning)
     return prepared
 
 
 def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
     """Load the devices' own data; with `report`, honest devices hold out samples to report on."""
-    honest, _ = process_groups(prepared.experiment.devices, prepared.experiment.seed, 1)
-    return with_device_data(prepared, data, frozenset(chain(*honest) if report else ()))
+    honest_groups, _ = process_groups(prepared.experiment.devices, prepared.experiment.seed, 1)
+    reporting: set[int] = set()
+    if report:
+        for group in honest_groups:
+            reporting.update(group)
+    return with_device_data(prepared, data, frozenset(reporting))
 
 
 def run_prepared(
     prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
 ) -> dict[str, Any]:
-    """Run an experiment, write its results, and return its summary; `watch` receives its events."""
+    """Run an experiment, write its results to `directory`, and return its summary.
+
+    Call `ready_to_run` first. `watch` receives the run's events, such as one for each round.
+
+    Raises:
+        ConfigError: The directory contains results that would be overwritten.
+        RoundError: A run in this process failed. Its results so far are written.
+        ComladError: A process of a networked run failed.
+    """
     if settings.dashboard:
         Dashboard.check_platform()  # before anything is written
-    resume = settings.resume
-    resume_from = settings.resume_from
-    if resume and resume_from is None and (summary := finished_summary(directory, prepared)):
-        logger.warning("the run in %s has already finished; keeping its results", directory)
-        return summary
-    resumed = find_checkpoint(directory, prepared, resume_from) if resume else None
+
+    if settings.resume and settings.resume_from is None:
+        summary = finished_summary(directory, prepared)
+        if summary:
+            logger.warning("the run in %s has already finished; keeping its results", directory)
+            return summary
+
+    resumed = None
+    if settings.resume:
+        resumed = find_checkpoint(directory, prepared, settings.resume_from)
     if not settings.overwrite:
-        check_no_results(directory, resumed, resume=resume)
+        check_no_results(directory, resumed, resume=settings.resume)
+
     if settings.engine == "inprocess":
         return _run_simulated(prepared, directory, settings, watch, resumed)
     del resumed  # the server reads the checkpoint itself
@@ -106,21 +124,25 @@ def _run_networked(
     prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch
 ) -> dict[str, Any]:
     options = [f"--checkpoint-every={settings.checkpoint_every}"]
-    options += ["--resume"] * settings.resume + ["--overwrite"] * settings.overwrite
-    options += [f"--resume-from={settings.resume_from}"] if settings.resume_from else []
+    if settings.resume:
+        options.append("--resume")
+    if settings.overwrite:
+        options.append("--overwrite")
+    if settings.resume_from:
+        options.append(f"--resume-from={settings.resume_from}")
+
     # A server on emulated links cannot be reached, so this process serves its dashboard.
     is_emulated = prepared.experiment.network is not None
-    pages = ExitStack()
-    options += (
-        [f"--dashboard={_DASHBOARD_ADDRESS}"] if settings.dashboard and not is_emulated else []
-    )
+    if settings.dashboard and not is_emulated:
+        options.append(f"--dashboard={_DASHBOARD_ADDRESS}")
+    dashboard_stack = ExitStack()
 
     def observe(event: dict[str, Any]) -> None:
         if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
             _warn_of_lost_states(prepared, event["round"])
         watch(event)
         if event["event"] == "listening" and settings.dashboard and is_emulated:
-            _serve_dashboard(pages, directory, watch)
+            _serve_dashboard(dashboard_stack, directory, watch)
 
     work = run_processes(
         prepared,
@@ -132,7 +154,7 @@ def _run_networked(
         keys=settings.keys,
         strict=settings.strict,
     )
-    with pages:
+    with dashboard_stack:
         summary = run_until_signal(work)
     _drop_large_states(prepared, directory, summary)
     return summary
@@ -150,14 +172,15 @@ def _run_simulated(
             logger.warning("%s", warning)
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
+
     with (
-        ExitStack() as pages,  # exits last, when signals are no longer deferred
+        ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check,  # raises if a signal has arrived
         running_scripts(prepared, check, strict=settings.strict),
         Results(out, experiment, resumed, settings.resume, overwrite=settings.overwrite) as results,
     ):
         if settings.dashboard:
-            _serve_dashboard(pages, out, watch)
+            _serve_dashboard(dashboard_stack, out, watch)
         summary = run_inprocess(prepared, results, settings, watch, before_round=check)
         _drop_large_states(prepared, out, summary)
         return summary
@@ -172,30 +195,39 @@ def run_inprocess(
     before_round: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
     """Simulate the remaining rounds. The results are written even if the run fails."""
-    every = settings.checkpoint_every
-    per_process = settings.per_process
-    checkpoints = Checkpoints(results.directory, prepared, every, results.rounds) if every else None
+    checkpoints = None
+    if settings.checkpoint_every:
+        every = settings.checkpoint_every
+        checkpoints = Checkpoints(results.directory, prepared, every, results.rounds)
     resumed = results.resumed
-    start = None if resumed is None else resumed.snapshot
+
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(
-            prepared, per_process=per_process, participation=settings.participation, snapshot=start
+            prepared,
+            per_process=settings.per_process,
+            participation=settings.participation,
+            snapshot=None if resumed is None else resumed.snapshot,
         )
         session = simulation.session
-        started = time.perf_counter() - (0.0 if resumed is None else resumed.totals["seconds"])
+        earlier_seconds = 0.0 if resumed is None else resumed.totals["seconds"]
+        started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
             # The run may have ended in the middle of a round, or before the round was written.
-            complete = session.is_resumable and simulation.recorded == results.rounds
-            if checkpoints is not None and complete and checkpoints.due(results.rounds, at_the_end):
-                totals = {"seconds": time.perf_counter() - started}
-                omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
-                snapshot = session.snapshot() if omits_devices else simulation.snapshot()
-                try:
-                    results.sync()
-                    checkpoints.save(Checkpoint(snapshot, results.rounds_bytes(), totals))
-                except OSError as error:
-                    logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
+            is_between_rounds = session.is_resumable and simulation.recorded == results.rounds
+            if checkpoints is None or not is_between_rounds:
+                return
+            if not checkpoints.due(results.rounds, at_the_end):
+                return
+
+            totals = {"seconds": time.perf_counter() - started}
+            omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
+            snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+            try:
+                results.sync()
+                checkpoints.save(Checkpoint(snapshot, results.rounds_bytes(), totals))
+            except OSError as error:
+                logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
         try:
             while not session.is_over:
@@ -203,14 +235,7 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
-                if simulation.auditor is not None:
-                    for finding in write_audit(results.directory, simulation.auditor):
-                        logger.warning("%s", finding.sentence)
-                results.add_round(record)
-                if (rollback := record.participation.rollback) is not None:
-                    logger.warning("%s", rollback.sentence)
-                    watch({"event": "rollback", **rollback._asdict()})
-                watch({"event": "round", **record.progress()})
+                _publish_round(record, simulation, results, watch)
                 save_checkpoint()
             save_checkpoint(at_the_end=True)  # a resumed run receives the final reports again
             simulation.finish()
@@ -224,9 +249,26 @@ def run_inprocess(
             save_checkpoint(at_the_end=True)
             summary = session.summary("inprocess", time.perf_counter() - started, versions())
             results.finish_run(prepared, session, summary)
+
     if session.failure is not None:
         raise session.failure
     return summary
+
+
+def _publish_round(
+    record: RoundRecord, simulation: Simulation, results: Results, watch: Watch
+) -> None:
+    """Write a round and its audit findings to the run's directory, and send its events."""
+    if simulation.auditor is not None:
+        for finding in write_audit(results.directory, simulation.auditor):
+            logger.warning("%s", finding.sentence)
+    results.add_round(record)
+
+    rollback = record.participation.rollback
+    if rollback is not None:
+        logger.warning("%s", rollback.sentence)
+        watch({"event": "rollback", **rollback._asdict()})
+    watch({"event": "round", **record.progress()})
 
 
 def _has_large_states(prepared: Prepared) -> bool:
@@ -251,17 +293,25 @@ def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, A
 def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
     """Warn if a resumed run lacks device state that affects the model."""
     experiment = prepared.experiment
+    state = experiment.device_state
     lost = []
-    if (state := experiment.device_state).has_optimizer:
+    if state.has_optimizer:
         lost.append("[local] optimizer")
     elif not state.is_recoverable:
         lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
     if experiment.devices.byzantine_count and attackers_have_state(experiment):
         lost.append("[attack]")
-    hint = "to keep that state, start and resume the run with --engine inprocess"
+    if not lost or round >= experiment.rounds:
+        return
+
     if _has_large_states(prepared):
         hint = "large states are kept only for unfinished runs resumed with the same --engine"
-    if lost and round < experiment.rounds:
-        message = "resumed after %d rounds without the devices' %s state, so %s; %s"
-        effect = "the model may differ from an uninterrupted run"
-        logger.warning(message, round, " and ".join(lost), effect, hint)
+    else:
+        hint = "to keep that state, start and resume the run with --engine inprocess"
+    logger.warning(
+        "resumed after %d rounds without the devices' %s state, so the model may differ from an "
+        "uninterrupted run; %s",
+        round,
+        " and ".join(lost),
+        hint,
+    )

@@ -34,38 +34,34 @@ def run_file(
     **options: Any,
 ) -> None:
     """Run an experiment file and print its summary; `options` are fields of `RunSettings`."""
-    for name in ("per_process", "checkpoint_every"):
-        key = f"--{name.replace('_', '-')}"
-        require(options[name] >= 1, key, options[name], "must be at least 1")
-    options["resume"] |= options["resume_from"] is not None
     settings = RunSettings(**options)
-    for key, is_conflict, required in (
-        ("--replay", replay and settings.engine != "inprocess", "--engine inprocess"),
-        ("--report", settings.report and settings.data is None, "--data"),
-        ("--keys", settings.keys and settings.engine != "processes", "--engine processes"),
-    ):
-        if is_conflict:
-            raise ConfigError(f"{key} requires {required}", key=key, code="conflict")
+    if settings.resume_from is not None:
+        settings = replace(settings, resume=True)
+    _check_options(settings, replay)
     if track is not None:
         check_installed(track, "--track")
+
     experiment = read_experiment_file(path, assignments)
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
     name = experiment.name
     rounds = experiment.rounds
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
+
     if replay is not None:
         with error_context("--replay"):
             recorded = participation_in(replay, experiment.devices.count, rounds)
         settings = replace(settings, participation=recorded)
         undecoded = undecoded_in(replay, rounds)  # before the run, which may overwrite the file
+
     prepared = ready_to_run(prepared, out, settings)
     if not as_json:
         for line in prepared.describe():
             print(line, flush=True)
+
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-        with progress(name, rounds, as_json, is_slow) as show:
+        with progress(name, rounds, hidden=as_json, is_slow=is_slow) as show:
 
             def watch(event: dict[str, Any]) -> None:
                 start_tracker()
@@ -76,9 +72,25 @@ def run_file(
                 show(event)
 
             summary = run_prepared(prepared, out, settings, watch)
+
         if replay is not None:
             replayed = undecoded_in(out / "rounds.jsonl", rounds)
-            if difference := describe_decoding(undecoded, replayed):
+            difference = describe_decoding(undecoded, replayed)
+            if difference:
                 logger.warning("%s", difference)
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
     check_steps(summary)
+
+
+def _check_options(settings: RunSettings, replay: Path | None) -> None:
+    per_process = settings.per_process
+    require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    every = settings.checkpoint_every
+    require(every >= 1, "--checkpoint-every", every, "must be at least 1")
+
+    if replay and settings.engine != "inprocess":
+        raise ConfigError("--replay requires --engine inprocess", key="--replay", code="conflict")
+    if settings.report and settings.data is None:
+        raise ConfigError("--report requires --data", key="--report", code="conflict")
+    if settings.keys and settings.engine != "processes":
+        raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")

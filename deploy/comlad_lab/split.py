@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable
 from io import BytesIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,11 +18,16 @@ from comlad.files import csv_text, write_file
 logger = logging.getLogger(__name__)
 
 _MAX_CLASSES = 20  # with more classes, their sample counts are not printed
+# The start of a LIBSVM file: optional comments, a label, and features as INDEX:VALUE.
 _LIBSVM = re.compile(
     rb"\s*(#.*\s+)*[-+.\d]+( +qid:\d+)?\s+\d+:[-+.\deE]+(\s+\d+:|\s*$)", re.MULTILINE
 )
-# The contents of each file and their summary, by file name.
-_Files = dict[str, tuple[bytes, str]]
+
+
+class _SplitFile(NamedTuple):
+    name: str
+    contents: bytes
+    summary: str
 
 
 def split_data(
@@ -33,40 +38,49 @@ def split_data(
     Tables become .csv files, text becomes .txt, JSON becomes .jsonl, and other data .npz.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
-    split = _split_text if is_json_file(data) or _is_text(Path(data)) else _split_samples
-    files = {out / name: file for name, file in split(data, devices, assignments).items()}
-    for path, (contents, _) in files.items():
-        if not overwrite and path.is_file() and path.read_bytes() != contents:
+    if is_json_file(data) or _is_text(Path(data)):
+        files = _split_text(data, devices, assignments)
+    else:
+        files = _split_samples(data, devices, assignments)
+
+    for file in files:
+        path = out / file.name
+        if not overwrite and path.is_file() and path.read_bytes() != file.contents:
             message = f"{path} already exists; choose a different --out, or pass --overwrite"
             raise ConfigError(message, key="--out", code="exists")
-    for path, (contents, _) in files.items():
-        write_file(path, contents)
-    return "\n".join(f"{path}: {summary}" for path, (_, summary) in files.items())
+
+    for file in files:
+        write_file(out / file.name, file.contents)
+    return "\n".join(f"{out / file.name}: {file.summary}" for file in files)
 
 
-def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> _Files:
+def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
     table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(SampleData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):
         if key in table and problem.split != split:
             logger.warning("%s has no effect unless you pass --set split=%s", key, split)
+
     samples = problem.read(devices)
     parts = problem.split_into(devices, 0, samples)
+    boundaries = np.cumsum(parts.train["sizes"])[:-1].tolist()
+    device_features = np.split(parts.train["features"], boundaries)
+    device_labels = np.split(parts.train["labels"], boundaries)
     subsets = {"held-out": (parts.held_out["features"], parts.held_out["labels"])}
-    ends = np.cumsum(parts.train["sizes"])[:-1].tolist()
-    pieces = (np.split(parts.train[name], ends) for name in ("features", "labels"))
-    for device, (features, labels) in enumerate(zip(*pieces, strict=True)):
-        subsets[f"device-{device}"] = features, labels
-    files = {}
+    for device, features in enumerate(device_features):
+        subsets[f"device-{device}"] = (features, device_labels[device])
+
+    files = []
     for name, (features, labels) in subsets.items():
         if samples.columns is None:
             archive = BytesIO()
             np.savez_compressed(archive, features=features, labels=labels)
-            files[f"{name}.npz"] = archive.getvalue(), _describe(labels)
+            files.append(_SplitFile(f"{name}.npz", archive.getvalue(), _describe(labels)))
         else:
-            rows = ([*x, label] for x, label in zip(features.tolist(), _names(labels), strict=True))
-            text = csv_text([[*samples.columns, problem.label], *rows])
-            files[f"{name}.csv"] = text.encode(), _describe(labels)
+            rows = [[*samples.columns, problem.label]]
+            for values, label in zip(features.tolist(), _names(labels), strict=True):
+                rows.append([*values, label])
+            files.append(_SplitFile(f"{name}.csv", csv_text(rows).encode(), _describe(labels)))
     return files
 
 
@@ -77,30 +91,42 @@ def _is_text(path: Path) -> bool:
         return not _LIBSVM.match(file.read(4096))
 
 
-def _split_text(data: str, devices: int, assignments: Iterable[str]) -> _Files:
+def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
     """Give each device a contiguous chunk of the text, and hold out the end of each chunk."""
-    keys = with_assignments({}, assignments)
-    for key in keys.keys() - {"held_out"}:
-        raise unknown("key", key, ["held_out"])
-    fraction = read_fields(SampleData, keys).held_out_fraction
+    table = with_assignments({}, assignments)
+    for key in table:
+        if key != "held_out":
+            raise unknown("key", key, ["held_out"])
+    fraction = read_fields(SampleData, table).held_out_fraction
+
     lines = read_lines(data)
-    suffix = "jsonl" if is_json_file(data) else "txt"
     limit = len(lines) // 2
     hint = "each device needs at least two lines of text"
     require(devices <= limit, "--devices", devices, f"must be at most {limit}", hint)
+
     texts = {"held-out": ""}
     for device in range(devices):
-        part = lines[len(lines) * device // devices : len(lines) * (device + 1) // devices]
-        count = min(max(round(fraction * len(part)), 1), len(part) - 1)
-        texts[f"device-{device}"] = "".join(part[:-count])
-        texts["held-out"] += "".join(part[-count:])
-    return {f"{name}.{suffix}": (x.encode(), f"{len(x):,} characters") for name, x in texts.items()}
+        start = len(lines) * device // devices
+        end = len(lines) * (device + 1) // devices
+        chunk = lines[start:end]
+        # Hold out at least one line, and keep at least one.
+        held_out = max(round(fraction * len(chunk)), 1)
+        held_out = min(held_out, len(chunk) - 1)
+        texts[f"device-{device}"] = "".join(chunk[:-held_out])
+        texts["held-out"] += "".join(chunk[-held_out:])
+
+    suffix = "jsonl" if is_json_file(data) else "txt"
+    return [
+        _SplitFile(f"{name}.{suffix}", text.encode(), f"{len(text):,} characters")
+        for name, text in texts.items()
+    ]
 
 
 def _names(labels: NDArray[Any]) -> list[Any]:
-    """The labels, with whole numbers converted to int."""
-    whole = labels.dtype.kind == "f" and not (labels % 1).any()
-    return list((labels.astype(np.int64) if whole else labels).tolist())
+    """The labels as a list; as int if all of them are whole numbers."""
+    if labels.dtype.kind == "f" and (labels % 1 == 0).all():
+        labels = labels.astype(np.int64)
+    return list(labels.tolist())
 
 
 def _describe(labels: NDArray[Any]) -> str:
@@ -109,5 +135,7 @@ def _describe(labels: NDArray[Any]) -> str:
     classes, counts = np.unique(labels, return_counts=True)
     if len(classes) > _MAX_CLASSES:
         return text
-    each = zip(_names(classes), counts, strict=True)
-    return f"{text}: {', '.join(f'{count:,} of class {name}' for name, count in each)}"
+
+    names = _names(classes)
+    parts = [f"{count:,} of class {name}" for name, count in zip(names, counts, strict=True)]
+    return f"{text}: {', '.join(parts)}"

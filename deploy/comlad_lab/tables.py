@@ -11,15 +11,18 @@ if TYPE_CHECKING:  # rich is optional
 
 @dataclass(frozen=True, slots=True)
 class Table:
+    """A table of formatted cells, with text columns followed by columns of numbers."""
+
     columns: Sequence[str]  # line breaks in these headings apply only to terminals
     rows: Sequence[Sequence[str]]
     text_columns: int = 1  # the left-aligned columns; the remaining ones hold numbers
 
     def to_markdown(self) -> str:
         rows = [[cell.replace("|", "\\|") for cell in row] for row in self.rows]
-        rule = ["---"] * self.text_columns + ["---:"] * (len(self.columns) - self.text_columns)
-        heads = [" ".join(column.split()) for column in self.columns]
-        return "\n".join("| " + " | ".join(row) + " |" for row in (heads, rule, *rows))
+        number_columns = len(self.columns) - self.text_columns
+        rule = ["---"] * self.text_columns + ["---:"] * number_columns
+        headings = [" ".join(column.split()) for column in self.columns]
+        return "\n".join("| " + " | ".join(row) + " |" for row in (headings, rule, *rows))
 
     def print(self, console: "rich.console.Console") -> None:
         """Print the table, wrapping text between words to fit. Numbers are never truncated."""
@@ -27,15 +30,19 @@ class Table:
         from rich import box
         from rich.text import Text
 
+        # Each column is its heading, followed by its cells.
         columns = [list(column) for column in zip(self.columns, *self.rows, strict=True)]
         texts = columns[: self.text_columns]
         numbers = columns[self.text_columns :]
         if sum(_width(column) + 2 for column in columns) > console.width:
-            for column in numbers:  # their headings wrap before the gaps narrow
-                width = _width([*column[0].split(), *column[1:]])
-                column[0] = "\n".join(fill(line, width) for line in column[0].split("\n"))
-        widths = [_width(" ".join(column).split()) for column in texts] + [*map(_width, numbers)]
-        gap = 2 if sum(widths) + 2 * len(widths) <= console.width else 1
+            for column in numbers:  # wrap their headings first, before narrowing the gaps
+                column[0] = _wrapped_heading(column[0], cells=column[1:])
+
+        # A text column can shrink to its longest word.
+        text_widths = [_width(" ".join(column).split()) for column in texts]
+        content_width = sum(text_widths) + sum(_width(column) for column in numbers)
+        gap = 2 if content_width + 2 * len(columns) <= console.width else 1
+
         table = rich.table.Table(
             box=box.SIMPLE_HEAD,
             show_edge=False,
@@ -43,17 +50,28 @@ class Table:
             padding=(0, gap - 1),
             collapse_padding=True,
         )
-        for column, width in zip(texts, widths, strict=False):
+        for column, width in zip(texts, text_widths, strict=True):
             table.add_column(column[0], vertical="bottom", min_width=width)
         for column in numbers:
             table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
         for row in self.rows:
-            table.add_row(*map(Text, row))  # rich would parse a str as markup
-        limit = console.width
-        console.width = max(console.width, sum(widths) + gap * len(widths))
+            cells = [Text(cell) for cell in row]  # rich would parse a str as markup
+            table.add_row(*cells)
+
+        # If the table still does not fit, overflow the terminal rather than truncate numbers.
+        original_width = console.width
+        console.width = max(original_width, content_width + gap * len(columns))
         console.print(table, crop=False)
-        console.width = limit
+        console.width = original_width
+
+
+def _wrapped_heading(heading: str, cells: Sequence[str]) -> str:
+    """Wrap a heading to the width of its longest word or of its widest cell."""
+    width = _width([*heading.split(), *cells])
+    return "\n".join(fill(line, width) for line in heading.split("\n"))
 
 
 def _width(cells: Sequence[str]) -> int:
-    return max(map(len, "\n".join(cells).split("\n")))
+    """The length of the longest line in any of the cells."""
+    lines = "\n".join(cells).split("\n")
+    return max(len(line) for line in lines)

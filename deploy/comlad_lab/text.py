@@ -13,6 +13,7 @@ _MAX_STRAGGLERS = 4
 
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
+    """The number of devices that take part in each round of a run."""
     devices = summary["experiment"]["devices"]
     return int(devices.get("per_round") or devices["count"])
 
@@ -21,19 +22,26 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
     """Format the contents of summary.json in about ten lines."""
     lines = [describe_outcome(summary)]
     if "memory" in summary:
-        sizes = (f"{end} {readable_bytes(of['bytes'])}" for end, of in summary["memory"].items())
+        sizes = [
+            f"{side} {readable_bytes(memory['bytes'])}"
+            for side, memory in summary["memory"].items()
+        ]
         lines.append(f"  state     estimator: {', '.join(sizes)}")
+
     for direction, layers in summary["bytes"].items():
         lines.append(f"  {direction:<8}  {describe_layers(layers)}")
         if direction in summary.get("overhead", {}):
             lines.append(f"            {_describe_overhead(summary['overhead'][direction])}")
-    for direction, layers in summary.get("unfinished", {}).get("bytes", {}).items():
+    unfinished = summary.get("unfinished", {}).get("bytes", {})
+    for direction, layers in unfinished.items():
         lines.append(f"  of which  {direction} in unfinished rounds: {describe_layers(layers)}")
+
     lines.append(f"  faults    {describe_faults(summary['faults'])}")
     lines.append(f"  model     sha256 {summary['model_sha256']}")
     if directory is not None:
         lines.append(f"  results   {directory}")
-        if (dashboard := directory / "dashboard.html").exists():
+        dashboard = directory / "dashboard.html"
+        if dashboard.exists():
             lines.append(f"  dashboard {dashboard}")
     return "\n".join(lines)
 
@@ -42,105 +50,167 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     """Format the rounds, metrics, incidents and warnings of summary.json."""
     name = summary["experiment"]["name"]
     rounds = summary["rounds"]
-    engine = summary["engine"] + (f", {summary['transport']}" if "transport" in summary else "")
+    engine = summary["engine"]
+    if "transport" in summary:
+        engine += f", {summary['transport']}"
     lines = [f"{name}: {rounds} rounds in {summary['wall_seconds']:.1f} s, engine {engine}"]
     if "simulated_seconds" in summary:
         lines.append(f"  time      {summary['simulated_seconds']:,.2f} s, simulated from [network]")
+
     if "loss" in summary:
-        losses = summary["loss"]["initial"], summary["loss"]["final"]
-        initial, end = ("not finite" if loss is None else f"{loss:.6g}" for loss in losses)
-        when = f" after {summary['evaluated']} rounds" if "evaluated" in summary else ""
-        held_out = summary.get("metrics", {}).get("held_out_loss")
-        more = "" if held_out is None else f"; held-out {held_out:.6g}"
-        lines.append(f"  loss      {initial} -> {end}{when}{more}")
+        lines.append(f"  loss      {_describe_loss(summary)}")
     elif not summary.get("initial"):
         lines.append("  loss      not measured: the server has no test samples")
-    metrics = summary.get("metrics", {}) | {"accuracy": summary.get("accuracy")}
-    lines += describe_scores(metrics | {"held_out_loss": None}, summary.get("recall", {}))
-    if isinstance(limit := summary["experiment"]["evaluation"]["samples"], int):
+
+    metrics = dict(summary.get("metrics", {}))
+    metrics["accuracy"] = summary.get("accuracy")
+    metrics.pop("held_out_loss", None)  # shown with the loss
+    lines += describe_scores(metrics, summary.get("recall", {}))
+    limit = summary["experiment"]["evaluation"]["samples"]
+    if isinstance(limit, int):
         lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
-    for label, texts in _optional_sections(summary):
-        lines += [f"  {'' if row else label:9} {text}" for row, text in enumerate(texts)]
+
+    for label, texts in (*_result_sections(summary), *_incident_sections(summary)):
+        for row, text in enumerate(texts):
+            shown_label = label if row == 0 else ""
+            lines.append(f"  {shown_label:9} {text}")
     return "\n".join(lines)
 
 
-def _optional_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
-    """The label and the lines of each optional entry of summary.json."""
+def _describe_loss(summary: Mapping[str, Any]) -> str:
+    losses = (summary["loss"]["initial"], summary["loss"]["final"])
+    text = " -> ".join("not finite" if loss is None else f"{loss:.6g}" for loss in losses)
+    if "evaluated" in summary:
+        text += f" after {summary['evaluated']} rounds"
+    held_out = summary.get("metrics", {}).get("held_out_loss")
+    if held_out is not None:
+        text += f"; held-out {held_out:.6g}"
+    return text
+
+
+def _result_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
+    """Yield the label and the lines of each optional entry about the trained model."""
     if sites := summary.get("sites"):
-        when = "" if sites["rounds"] == summary["rounds"] else f" after {sites['rounds']} rounds"
-        yield "sites", [", ".join(map(printable, describe_metrics(sites["metrics"]))) + when]
+        text = ", ".join(printable(metric) for metric in describe_metrics(sites["metrics"]))
+        if sites["rounds"] != summary["rounds"]:
+            text += f" after {sites['rounds']} rounds"
+        yield "sites", [text]
+
     if best := summary.get("best"):
-        yield "best", ["{metric} {value:.6g} after {rounds} rounds; saved in best/".format(**best)]
+        text = f"{best['metric']} {best['value']:.6g} after {best['rounds']} rounds; saved in best/"
+        yield "best", [text]
+
     if summary.get("stopped_early"):
         patience = summary["experiment"]["evaluation"]["patience"]
         yield "stopped", [f"early: no better model in {patience} evaluations"]
+
     if final := summary.get("final_model"):
         text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
-        missing = f"; not confirmed: {write_ids(final['missing'])}" if final["missing"] else ""
-        yield "sent", [text + missing]
-    yield from (("weights", [text]) for text in summary.get("weights", {}).get("warnings", ()))
+        if final["missing"]:
+            text += f"; not confirmed: {write_ids(final['missing'])}"
+        yield "sent", [text]
+
+
+def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
+    """Yield the label and the lines of each optional entry about the course of the run."""
+    for warning in summary.get("weights", {}).get("warnings", ()):
+        yield "weights", [warning]
     if skipped := summary.get("skipped"):
-        yield "skipped", ["{rounds} rounds without a step; last reason: {last}".format(**skipped)]
+        text = f"{skipped['rounds']} rounds without a step; last reason: {skipped['last']}"
+        yield "skipped", [text]
     if failed := summary.get("decode_failed"):
         yield "decoding", [f"failed in {failed} rounds"]
     yield "staleness", _staleness(summary.get("staleness", {}))
     yield "budget", _budget(summary)
-    yield "audits", map(printable, describe_audits(summary)) if summary.get("audit") else ()
-    yield "privacy", describe_guarantee(summary["privacy"]) if summary.get("privacy") else ()
-    yield from (("hosts", [text]) for text in _hosts(summary.get("mismatched_builds", {})))
+
+    if summary.get("audit"):
+        yield "audits", [printable(line) for line in describe_audits(summary)]
+    if summary.get("privacy"):
+        yield "privacy", describe_guarantee(summary["privacy"])
+
+    for text in _hosts(summary.get("mismatched_builds", {})):
+        yield "hosts", [text]
     if parts := summary.get("network", {}).get("round_seconds"):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
     if lost := summary.get("lost_states"):
         yield "restart", [f"{len(lost)} of the devices lost their estimator state"]
-    yield "stopped", [summary["stopped"]] if summary.get("stopped") else ()
-    yield from (("warning", [text]) for text in summary.get("warnings", ()))
+
+    if summary.get("stopped"):
+        yield "stopped", [summary["stopped"]]
+    for warning in summary.get("warnings", ()):
+        yield "warning", [warning]
 
 
 def _hosts(builds: Mapping[str, str]) -> Iterator[str]:
+    """Yield one line for each build that rounds differently; `builds` is keyed by device."""
     for build in dict.fromkeys(builds.values()):
         ids = sorted(int(device) for device in builds if builds[device] == build)
-        who = f"device{'s' * (len(ids) > 1)} {write_ids(ids)}"
-        yield f"{who}: floating-point results differ from the server's ({printable(build)})"
+        noun = "devices" if len(ids) > 1 else "device"
+        problem = f"floating-point results differ from the server's ({printable(build)})"
+        yield f"{noun} {write_ids(ids)}: {problem}"
 
 
 def _staleness(devices: Mapping[str, Any]) -> Iterator[str]:
-    """The devices that counted least or were stalest, and the range of the others."""
-    ranked = sorted(devices.items(), key=lambda each: (each[1]["counted"], -(each[1]["mean"] or 0)))
-    late = [(i, each) for i, each in ranked if each["counted"] < 1 or each["mean"]]
-    for device, each in late[:_MAX_STRAGGLERS]:
-        text = "" if each["mean"] is None else f", with a mean staleness of {each['mean']:.1f}"
-        yield f"device {device} counted in {each['counted']:.0%} of the rounds{text}"
-    if others := [each for _, each in late[_MAX_STRAGGLERS:]]:
-        counted = others[0]["counted"]
-        mean = max(each["mean"] or 0 for each in others)
-        text = f"with a mean staleness of at most {mean:.1f}"
-        yield f"the others counted in at least {counted:.0%}, {text}"
-    elif len(ranked) > len(late):
-        yield f"{'the others' if late else 'all devices'} were on time in every round"
+    """Describe the worst stragglers one by one, and the remaining devices together."""
+    counted = {device: entry["counted"] for device, entry in devices.items()}
+    staleness = {device: entry["mean"] or 0 for device, entry in devices.items()}
+    stragglers = [device for device in devices if counted[device] < 1 or staleness[device]]
+    stragglers.sort(key=lambda device: (counted[device], -staleness[device]))
+
+    for device in stragglers[:_MAX_STRAGGLERS]:
+        text = f"device {device} counted in {counted[device]:.0%} of the rounds"
+        if devices[device]["mean"] is not None:
+            text += f", with a mean staleness of {staleness[device]:.1f}"
+        yield text
+
+    others = stragglers[_MAX_STRAGGLERS:]
+    if others:
+        least_counted = counted[others[0]]
+        most_stale = max(staleness[device] for device in others)
+        yield (
+            f"the others counted in at least {least_counted:.0%}, "
+            f"with a mean staleness of at most {most_stale:.1f}"
+        )
+    elif len(devices) > len(stragglers):
+        subject = "the others" if stragglers else "all devices"
+        yield f"{subject} were on time in every round"
 
 
 def _budget(summary: Mapping[str, Any]) -> Iterator[str]:
-    """The devices whose local steps the time budget cut short, the slowest first."""
-    slow = [(i, claim) for i, claim in summary.get("claimed", {}).items() if "cut_short" in claim]
-    slow.sort(key=lambda each: each[1]["mean_steps"])
-    for i, claim in slow[:_MAX_STRAGGLERS]:
-        steps = f"{claim['mean_steps']:.1f} of {summary['experiment']['local']['steps']} steps"
-        yield f"device {i} stopped early in {claim['cut_short']} replies, after {steps} on average"
-    if others := sorted(int(device) for device, _ in slow[_MAX_STRAGGLERS:]):
+    """Describe the devices whose local steps the time budget cut short, the slowest first."""
+    claims = summary.get("claimed", {})
+    slow = [device for device, claim in claims.items() if "cut_short" in claim]
+    slow.sort(key=lambda device: claims[device]["mean_steps"])
+
+    for device in slow[:_MAX_STRAGGLERS]:
+        claim = claims[device]
+        planned = summary["experiment"]["local"]["steps"]
+        yield (
+            f"device {device} stopped early in {claim['cut_short']} replies, "
+            f"after {claim['mean_steps']:.1f} of {planned} steps on average"
+        )
+
+    others = sorted(int(device) for device in slow[_MAX_STRAGGLERS:])
+    if others:
         yield f"devices that also stopped early: {write_ids(others)}"
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:
+    """Format the metrics that are not None, one per line; `recall` is keyed by class."""
     lines = []
-    if (accuracy := metrics.get("accuracy")) is not None:
-        balanced = metrics.get("balanced_accuracy")
-        more = "" if balanced is None else f", balanced {balanced:.4f}"
-        lines.append(f"  accuracy  {accuracy:.4f}{more}")
+    if metrics.get("accuracy") is not None:
+        line = f"  accuracy  {metrics['accuracy']:.4f}"
+        if metrics.get("balanced_accuracy") is not None:
+            line += f", balanced {metrics['balanced_accuracy']:.4f}"
+        lines.append(line)
+
     if recall:
-        lowest = sorted(recall, key=recall.__getitem__)[:_MAX_RECALLS]
+        lowest = sorted(recall, key=lambda name: recall[name])[:_MAX_RECALLS]
         shown = ", ".join(f"{name}: {recall[name]:.2f}" for name in recall if name in lowest)
-        others = f" (the lowest of {len(recall)})" if len(recall) > len(lowest) else ""
-        lines.append(f"  recall    {shown}{others}")
+        if len(recall) > len(lowest):
+            shown += f" (the lowest of {len(recall)})"
+        lines.append(f"  recall    {shown}")
+
     if metrics.get("r2") is not None:
         lines.append(f"  R²        {metrics['r2']:.4g}")
     if metrics.get("rmse") is not None:
@@ -152,6 +222,7 @@ def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> 
 
 
 def describe_layers(layers: Mapping[str, int]) -> str:
+    """Format byte counts by protocol layer, such as payload, message and tcp."""
     return ", ".join(f"{layer} {readable_bytes(count)}" for layer, count in layers.items())
 
 

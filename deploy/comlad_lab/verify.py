@@ -55,8 +55,14 @@ class VerificationError(ComladError):
 def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     """Verify a finished audited run, and yield one line per passed check.
 
-    With `rounds`, also replay the run and recompute all updates of that many random rounds.
-    Raises VerificationError at the first failed check.
+    Args:
+        directory: The run's output directory.
+        rounds: If positive, also replay the run and check all updates of at least this many
+            random rounds.
+
+    Raises:
+        VerificationError: A check failed; later checks are not run.
+        ConfigError: The run has no [audit], or its files cannot be read.
     """
     require(rounds >= 0, "--rounds", rounds, "must be at least 0")
     chain = _check_chain(directory / "rounds.jsonl")
@@ -64,23 +70,25 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     participation = [record.participation for record in run.read()]
     summary = run.ended()
     with reading(directory / "summary.json"):
-        same = {
+        agreement = {
             "rounds.jsonl": _has_totals(run),
             "experiment.toml": summary["experiment"] == json.loads(json.dumps(run.experiment)),
             "model.npy": summary["model_sha256"] == model_sha256(read_start(str(directory))),
         }
-    for name, is_same in same.items():
-        _require(is_same, f"{directory / name} does not agree with summary.json")
+    for name, agrees in agreement.items():
+        _require(agrees, f"{directory / name} does not agree with summary.json")
     yield f"record: {len(participation):,} rounds, unchanged; digest {_digest(directory, chain)}"
+
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         server = Arithmetic(build=summary["versions"]["build"])
+        # True if this host's floating-point results should equal the server's.
         is_alike = rounds_alike(prepared.method, server, describe_build(), is_match=False)
-        yield from _check_findings(directory, prepared, participation, is_alike)
+        yield from _check_findings(directory, prepared, participation, is_alike=is_alike)
         yield from _check_rollbacks(participation)
         if rounds:
-            yield _check_rounds(run, prepared, participation, rounds, is_alike)
+            yield _check_rounds(run, prepared, participation, count=rounds, is_alike=is_alike)
 
 
 def _check_chain(file: Path) -> str:
@@ -88,10 +96,11 @@ def _check_chain(file: Path) -> str:
     link = b""
     with reading(file), file.open("rb") as lines:
         for round, line in enumerate(lines):
-            if not round and b'"chain"' not in line and b'"audited"' not in line:
+            if round == 0 and b'"chain"' not in line and b'"audited"' not in line:
                 message = f"the run in {file.parent} has no [audit], so there is nothing to verify"
                 raise ConfigError(message, key="audit", code="missing")
-            expected, link = chained(unchained(line)[0], link)
+            contents, _ = unchained(line)
+            expected, link = chained(contents, link)
             _require(line == expected, f"{file}: the line of round {round} was changed")
     return link.decode()
 
@@ -102,19 +111,22 @@ def _has_totals(run: RunReader) -> bool:
     totals = run.totals
     if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
         return bool(summary["audit"]["caught"] == totals.findings)
-    load = summary["audit"]["subset_gradients"]["devices"] // max(totals.updates, 1)  # per update
+
+    subset_gradients = summary["audit"]["subset_gradients"]["devices"]
+    gradients_per_update = subset_gradients // max(totals.updates, 1)
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
         "accepted": sum(totals.replies["accepted"]),
-        "audit": totals.audit_summary(load),
+        "audit": totals.audit_summary(gradients_per_update),
     }
-    found = summary | {"loss": summary["loss"]["final"]}
-    return all(found[key] == value for key, value in expected.items())
+    stated = summary | {"loss": summary["loss"]["final"]}
+    return all(stated[key] == value for key, value in expected.items())
 
 
 def _digest(directory: Path, chain: str) -> str:
+    """One SHA-256 digest of the hash chain, the summary, the model and the findings."""
     digest = sha256(chain.encode())
-    names = "summary.json", "model.npy", "model.json", "model.safetensors"
+    names = ("summary.json", "model.npy", "model.json", "model.safetensors")
     for pattern in (*names, f"{AUDITS}/*/finding.json"):
         for path in sorted(directory.glob(pattern)):
             with reading(path), path.open("rb") as file:
@@ -125,29 +137,31 @@ def _digest(directory: Path, chain: str) -> str:
 def _check_findings(
     directory: Path, prepared: Prepared, participation: History, is_alike: bool
 ) -> Iterator[str]:
+    """Check the evidence of each finding, and yield one line per finding."""
     assert prepared.experiment.audit is not None
-    heterogeneous = (prepared.experiment.audit.heterogeneous or ()) if is_alike else None
+    heterogeneous = None
+    if is_alike:
+        heterogeneous = prepared.experiment.audit.heterogeneous or ()
     verifier = Verifier(prepared.method, heterogeneous)
-    written = read_findings(directory)
+    unmatched = read_findings(directory)
     can_confirm = is_alike or not false_alarm_risk(prepared.method)
-    for round, audit in enumerate(each.audit for each in participation):
-        assert audit is not None
-        for finding in audit.findings:
+
+    for round, recorded in enumerate(participation):
+        assert recorded.audit is not None
+        for finding in recorded.audit.findings:
             sentence = printable(finding.sentence)
-            _require(finding in written, f"{directory} has no evidence that {sentence}")
-            written.remove(finding)
+            _require(finding in unmatched, f"{directory} has no evidence that {sentence}")
+            unmatched.remove(finding)
             if finding.kind != "wrong":
                 yield f"cannot be checked: {sentence}"
                 continue
+
             case, scale = read_case(directory, finding)
             # After a restart, the record may contain a second attempt at the finding's round.
-            if finding.round == round and finding.device in audit.audited:
-                found = array_digest(case.assignment.model).hex(), case.sent.digest()
-                sent = case.assignment.round
-                recorded = _recorded_digests(participation[: round + 1], finding.device, sent)
-                _require(found == recorded, f"the evidence differs from the record: {sentence}")
-                is_planned = _is_planned(case, prepared, participation[:sent])
-                _require(is_planned, f"the evidence has the wrong task: {sentence}")
+            if finding.round == round and finding.device in recorded.audit.audited:
+                history = participation[: round + 1]
+                _check_evidence(case, prepared, history, device=finding.device, sentence=sentence)
+
             if not case.has_committed_states():  # the record lacks the state that the device sent
                 yield f"cannot be checked: {sentence}"
             elif can_confirm and verifier.verify(case, scale).reason:
@@ -155,34 +169,57 @@ def _check_findings(
             else:
                 _require(not is_alike, f"not confirmed, because the update is correct: {sentence}")
                 yield f"cannot be checked without the server's CPU type and builds: {sentence}"
-    for finding in written:  # from rounds after the checkpoint at which the run ended
+
+    for finding in unmatched:  # from rounds after the checkpoint at which the run ended
         sentence = printable(finding.sentence)
         _require(finding.round >= len(participation), f"not in the record: {sentence}")
         yield f"after the last recorded round: {sentence}"
 
 
+def _check_evidence(
+    case: Case, prepared: Prepared, history: History, *, device: int, sentence: str
+) -> None:
+    """Check that the evidence has the recorded model and reply, and the planned task."""
+    round = case.assignment.round
+    digests = (array_digest(case.assignment.model).hex(), case.sent.digest())
+    recorded = _recorded_digests(history, device, round)
+    _require(digests == recorded, f"the evidence differs from the record: {sentence}")
+
+    is_planned = _is_planned(case, prepared, earlier=history[:round])
+    _require(is_planned, f"the evidence has the wrong task: {sentence}")
+
+
 def _check_rollbacks(participation: History) -> Iterator[str]:
-    kept: list[int] = []
-    for round, each in enumerate(participation):
+    """Check that each rollback discarded as many rounds as it states."""
+    kept: list[int] = []  # the rounds that no rollback has discarded so far
+    for round, recorded in enumerate(participation):
         kept.append(round)
-        if each.rollback is None or each.rollback.restored is None:
+        rollback = recorded.rollback
+        if rollback is None or rollback.restored is None:
             continue
-        first = each.rollback.restored
-        sentence = each.rollback.sentence
-        is_consistent = first in kept and len(kept) - kept.index(first) == each.rollback.discarded
-        _require(is_consistent, f"the record contradicts that the server {sentence}")
-        del kept[kept.index(first) :]
-        yield f"recorded: {sentence}"
+
+        contradiction = f"the record contradicts that the server {rollback.sentence}"
+        _require(rollback.restored in kept, contradiction)
+        first_discarded = kept.index(rollback.restored)
+        _require(len(kept) - first_discarded == rollback.discarded, contradiction)
+        del kept[first_discarded:]
+        yield f"recorded: {rollback.sentence}"
 
 
 def _recorded_digests(participation: History, device: int, round: int) -> tuple[str, str] | None:
     """The digests of a round's model and of a device's reply, if that is its latest reply."""
-    for number, each in reversed([*enumerate(participation)]):
-        assert each.audit is not None
-        if reply := each.audit.replies_sha256[device]:
-            if each.arrived.get(device, number) == round and (sent := participation[round].audit):
-                return sent.model_sha256, reply
-            break
+    for number in reversed(range(len(participation))):
+        recorded = participation[number]
+        assert recorded.audit is not None
+        reply_sha256 = recorded.audit.replies_sha256[device]
+        if not reply_sha256:
+            continue
+
+        answered_round = recorded.arrived.get(device, number)
+        if answered_round != round:
+            return None
+        audit = participation[round].audit
+        return (audit.model_sha256, reply_sha256) if audit else None
     return None
 
 
@@ -192,22 +229,23 @@ def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
     coding = prepared.experiment.coding
     sent = prepared.method.downlink.start(stated.model, {})
 
-    def drawn(round: int) -> RoundPlan:
+    def plan_of(round: int) -> RoundPlan:
         return plan_round(prepared.method, ServerState(round, stated.model, sent=sent))
 
-    plan = drawn(stated.round)
+    plan = plan_of(stated.round)
     if reassigns_subsets(prepared.experiment):
         reassignment = Reassignment(prepared.roster(), prepared.data.copies)
-        for round, each in enumerate(earlier):
-            reassignment.reassigned(drawn(round))
-            reassignment.missed({*each.missing, *each.rejected, *each.excluded})
+        for round, recorded in enumerate(earlier):
+            reassignment.reassigned(plan_of(round))
+            reassignment.missed({*recorded.missing, *recorded.rejected, *recorded.excluded})
         plan = reassignment.reassigned(plan)
-    own = plan.assignment_for([case.device])
+
+    planned = plan.assignment_for([case.device])
     return (
-        stated.plan_id == own.plan_id
-        and stated.tasks[0] == own.tasks[0]
-        and np.array_equal(stated.task_subsets(coding), own.task_subsets(coding))
-        and stated.mask_key(0) == own.mask_key(0)
+        stated.plan_id == planned.plan_id
+        and stated.tasks[0] == planned.tasks[0]
+        and np.array_equal(stated.task_subsets(coding), planned.task_subsets(coding))
+        and stated.mask_key(0) == planned.mask_key(0)
     )
 
 
@@ -216,64 +254,97 @@ def _check_rounds(
 ) -> str:
     """Replay the whole run, since each model depends on the previous one."""
     assert prepared.experiment.audit is not None
-    if not prepared.experiment.audit.keep_replies:
+    if prepared.experiment.audit.keep_replies:
+        session = _auditing_session(prepared, is_alike=is_alike)
+        rounds = range(len(participation))
+        drawn = set(SystemRandom().sample(rounds, min(count, len(rounds))))
+        replies, wrong = _replay_server(run.directory, session, participation, drawn)
+        verdict = f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
+        text = (
+            "the stored updates reproduce all models bit for bit; "
+            f"recomputed {replies:,} updates from {len(drawn):,} rounds: {verdict}"
+        )
+    else:
         simulation = Simulation(prepared, participation=participation)
         hint = "; different hardware or external attacks require [audit] keep_replies = true"
-        for each in participation:
+        for recorded in participation:
             simulation.run_round()
-            _compare(simulation.session, each, hint)
+            _compare(simulation.session, recorded, hint)
         session = simulation.session
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
-    else:
-        session = Session(prepared)
-        if not is_alike and (risk := false_alarm_risk(prepared.method)):
-            message = f"--rounds requires the server's CPU type and builds, because {risk}"
-            raise ConfigError(message, key="--rounds", code="mismatch")
-        is_unset = prepared.experiment.audit.heterogeneous is None
-        if not is_alike or (is_unset and has_negligible_tolerance(prepared.method)):
-            _auditor(session).heterogeneous.update(range(prepared.method.device_count))
-        drawn = SystemRandom().sample(range(len(participation)), min(count, len(participation)))
-        text = "the stored updates reproduce all models bit for bit; "
-        replies, wrong = _replay_server(run.directory, session, participation, set(drawn))
-        text += f"recomputed {replies:,} updates from {len(drawn):,} rounds: "
-        text += f"{wrong} wrong, all from devices that audits caught" if wrong else "all correct"
+
     is_same = model_sha256(session.state.model) == run.ended()["model_sha256"]
     _require(is_same, "the replay ends with a different model")
     return f"rounds: {text}"
+
+
+def _auditing_session(prepared: Prepared, *, is_alike: bool) -> Session:
+    """Create a session whose auditor tolerates rounding differences where they may occur."""
+    assert prepared.experiment.audit is not None
+    session = Session(prepared)
+    if is_alike:
+        is_unset = prepared.experiment.audit.heterogeneous is None
+        tolerates_rounding = is_unset and has_negligible_tolerance(prepared.method)
+    else:
+        risk = false_alarm_risk(prepared.method)
+        if risk:
+            message = f"--rounds requires the server's CPU type and builds, because {risk}"
+            raise ConfigError(message, key="--rounds", code="mismatch")
+        tolerates_rounding = True
+
+    if tolerates_rounding:
+        _auditor(session).heterogeneous.update(range(prepared.method.device_count))
+    return session
+
+
+def _caught_devices(participation: History) -> set[int]:
+    caught = set()
+    for recorded in participation:
+        if not recorded.audit:
+            continue
+        for finding in recorded.audit.findings:
+            if finding.out or finding.kind == "wrong":
+                caught.add(finding.device)
+    return caught
 
 
 def _replay_server(
     directory: Path, session: Session, participation: History, drawn: Collection[int]
 ) -> tuple[int, int]:
     """Replay all rounds from stored updates; return the numbers of recomputed and wrong updates."""
-    findings = [one for each in participation if each.audit for one in each.audit.findings]
-    found = {one.device for one in findings if one.out or one.kind == "wrong"}
+    caught = _caught_devices(participation)
     auditor = _auditor(session)
     kept = KeptReplies(auditor)
     auditor.forced = ()
-    replay = RecordedArrivals(participation)
+    arrivals = RecordedArrivals(participation)
     replies = 0
     wrong = 0
-    for round, each in enumerate(participation):
-        opened = session.open_round(replay.begin(round, session.roster).participants)
-        opened.cohort.owing = set(each.pending)
-        opened.cohort.recovered.update(each.recovered)
-        opened.cohort.samples = each.samples
-        opened.replay(each)
+
+    for round, recorded in enumerate(participation):
+        opened = session.open_round(arrivals.begin(round, session.roster).participants)
+        opened.cohort.owing = set(recorded.pending)
+        opened.cohort.recovered.update(recorded.recovered)
+        opened.cohort.samples = recorded.samples
+        opened.replay(recorded)
         for device, sent in read_replies(directory, round).items():
-            with suppress(MessageError):  # rejected in the run, or modified, as its digest shows
+            # Such a reply was rejected in the run too, or was modified, which `_compare` detects.
+            with suppress(MessageError):
                 indices = sent.indices + sent.before + sent.after
-                opened.replies.accept(device, sent.values, indices, each.steps.get(device, 0))
+                opened.replies.accept(device, sent.values, indices, recorded.steps.get(device, 0))
+
         reasons = kept.verify(is_drawn=round in drawn)
         session.close_round(opened)
-        _compare(session, each, "; a file was modified, or this host rounds differently")
-        auditor.add(each.audit.findings if each.audit else ())
+        _compare(session, recorded, "; a file was modified, or this host rounds differently")
+        auditor.add(recorded.audit.findings if recorded.audit else ())
+
         for device, reason in reasons.items():
-            if reason and device not in found:
+            replies += 1
+            if not reason:
+                continue
+            if device not in caught:
                 missed = f"audits missed device {device} in round {round}: {reason}"
                 raise VerificationError(missed, key=f"device {device}")
-            replies = replies + 1
-            wrong = wrong + bool(reason)
+            wrong += 1
     return replies, wrong
 
 
@@ -282,15 +353,18 @@ def _auditor(session: Session) -> Auditor:
 
 
 def _compare(session: Session, recorded: Participation, hint: str) -> None:
+    """Check that the round that the session has just closed agrees with its record."""
     audit = _auditor(session).audit
     assert recorded.audit is not None
-    (model, replies) = audit.digests()
+    model, replies = audit.digests()
     where = f"round {audit.plan.round}"
     is_same = model == recorded.audit.model_sha256
     _require(is_same, f"{where}: the model differs from the record{hint}")
+
     for device in sorted(recorded.accepted(len(replies))):
         is_same = replies[device] == recorded.audit.replies_sha256[device]
         _require(is_same, f"{where}: the update of device {device} differs from the record{hint}")
+
     rollback = next((hook.last for hook in session.hooks if isinstance(hook, Rollback)), None)
     _require(rollback == recorded.rollback, f"{where}: the rollback differs from the record{hint}")
 

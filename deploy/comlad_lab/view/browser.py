@@ -12,6 +12,7 @@ from comlad_server.dashboard import Dashboard
 
 
 def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
+    """Serve the dashboard for all runs under a directory until Ctrl-C; `listen` is HOST:PORT."""
     if not directory.is_dir():
         raise ConfigError(f"{directory} is not a directory", code="unreadable")
     dashboard = local_dashboard() if listen is None else Dashboard(listen)
@@ -23,6 +24,7 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
 
 
 def local_dashboard() -> Dashboard:
+    """Create a dashboard on port 8080 of localhost, or on a free port if that one is in use."""
     try:
         return Dashboard("127.0.0.1:8080")
     except ConfigError:

@@ -34,50 +34,88 @@ Reason = dict[str, Any]  # an entry of "reasons" in report.json
 def report(
     directory: Path, out: Path | None, *, wait: float, replay: bool, data: str | None, as_json: bool
 ) -> None:
-    """Write report.txt, report.json and dashboard.html; raise ComladError if a replay differs."""
+    """Write report.txt, report.json and dashboard.html, and print the report.
+
+    Args:
+        directory: The run's output directory.
+        out: The directory for the report; None for the run's directory.
+        wait: The seconds to wait for the run to end.
+        replay: Also replay the run in this process, and compare the models.
+        data: The devices' local data for the replay.
+        as_json: Print JSON instead of text.
+
+    Raises:
+        ConfigError: The directory does not contain a finished run.
+        ComladError: The replay produced a different model.
+    """
     require(wait >= 0, "--wait", wait, "must be at least 0")
-    end = time.monotonic() + wait
-    while not (directory / "summary.json").exists() and time.monotonic() < end:
-        time.sleep(_POLL_S)
-    if not (directory / "rounds.jsonl").exists():
-        message = f"{directory} is not a run directory: it has no rounds.jsonl"
-        raise ConfigError(message, code="unreadable")
-    run = RunReader(directory)
+    run = _wait_for_run(directory, wait)
     out = out or directory
     reasons = _count_reasons(run.read())
     summary = run.ended()
     status = run.status()
+
     is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
-    replayed = replay_run(run, data) if replay and not is_secret else None
-    outcome = _SECRET if replayed is None else str(replayed)
+    replayed = None
+    replay_text = None
+    if replay and is_secret:
+        replay_text = _SECRET
+    elif replay:
+        replayed = replay_run(run, data)
+        replay_text = str(replayed)
+
     with reading(directory / "summary.json"):
-        text = _text(summary, status, reasons, outcome if replay else None)
+        text = _text(summary, status, reasons, replay_text)
     write_file(out / "report.txt", text)
     dashboard = write_dashboard(directory, out=out)
+
     contents = {"name": status.name, "directory": str(directory), **summary}
-    contents |= {"by_device": status.to_json()["devices"], "reasons": reasons}
+    contents["by_device"] = status.to_json()["devices"]
+    contents["reasons"] = reasons
     if replay:
         contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": _SECRET}
-    encoded = json.dumps(contents | {"dashboard": str(dashboard)}, indent=2)
+    contents["dashboard"] = str(dashboard)
+    encoded = json.dumps(contents, indent=2)
     write_file(out / "report.json", encoded + "\n")
+
     print(encoded if as_json else f"{text}\ndashboard: {dashboard}")
     if replayed is not None and not replayed.equal:
         message = f"the replay of {directory} produced a different model"
         raise ComladError(message, code="mismatch")
 
 
+def _wait_for_run(directory: Path, seconds: float) -> RunReader:
+    deadline = time.monotonic() + seconds
+    while not (directory / "summary.json").exists() and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+    if not (directory / "rounds.jsonl").exists():
+        message = f"{directory} is not a run directory: it has no rounds.jsonl"
+        raise ConfigError(message, code="unreadable")
+    return RunReader(directory)
+
+
 def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
-    rounds = defaultdict[tuple[int, str, str], list[int]](list)
+    """Count the rejected and stray replies by device and reason, the most frequent first."""
+    rounds: dict[tuple[int, str, str], list[int]] = defaultdict(list)
     for record in records:
         for device, reason in record.participation.rejected.items():
             rounds[device, "rejected", reason].append(record.round)
         for device, reason in record.stray:
             rounds[device, "stray", reason].append(record.round)
-    frequent = sorted(rounds.items(), key=lambda each: -len(each[1]))[:_MAX_REASONS]
-    return [
-        {"device": i, "kind": kind, "reason": reason, "times": len(at), "rounds": (at[0], at[-1])}
-        for (i, kind, reason), at in frequent
-    ]
+
+    by_frequency = sorted(rounds, key=lambda key: len(rounds[key]), reverse=True)
+    entries = []
+    for device, kind, reason in by_frequency[:_MAX_REASONS]:
+        occurrences = rounds[device, kind, reason]
+        entry = {
+            "device": device,
+            "kind": kind,
+            "reason": reason,
+            "times": len(occurrences),
+            "rounds": (occurrences[0], occurrences[-1]),
+        }
+        entries.append(entry)
+    return entries
 
 
 def _text(
@@ -85,55 +123,84 @@ def _text(
 ) -> str:
     stream = StringIO()
     console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
-    show = partial(print, sep="\n", file=stream)
-    show(describe_outcome(summary), f"  model     sha256 {summary['model_sha256']}")
-    show("" if replay is None else f"  replay    {replay}\n")
+
+    print(describe_outcome(summary), file=stream)
+    print(f"  model     sha256 {summary['model_sha256']}", file=stream)
+    if replay is not None:
+        print(f"  replay    {replay}", file=stream)
+    print(file=stream)
+
     _bytes_table(summary).print(console)
-    byzantine = summary.get("configured_byzantine", ())
-    table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)
-    show("", *(lines := table(["replies", "layers"])))
-    if any(line.startswith("shared") for line in lines):
-        show("shared: bytes sent once for all devices of a process, such as the model")
-    if byzantine:
-        show("* configured as Byzantine")
-    if "staleness" in summary:
-        show("", *table(["staleness", "mean_staleness"]))
-    if any(device.claimed for device in status.devices):
-        show("", "claimed by the devices, not verified:", *table(["claimed"])[1:])
-    if any("metrics" in device.claimed for device in status.devices):
-        show("", "latest metrics of the devices, not verified:", *table(["reported"])[1:])
-    show("", f"faults: {describe_faults(summary['faults'])}")
+    for line in _device_tables(summary, status):
+        print(line, file=stream)
+
+    print(f"\nfaults: {describe_faults(summary['faults'])}", file=stream)
     if reasons:
         _reasons_table(reasons[:_PRINTED_REASONS]).print(console)
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
+def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+    """The lines of all tables that have one row per device, each after an empty line."""
+    byzantine = summary.get("configured_byzantine", ())
+    table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)
+
+    lines = ["", *table(["replies", "layers"])]
+    if any(line.startswith("shared") for line in lines):
+        lines.append("shared: bytes sent once for all devices of a process, such as the model")
+    if byzantine:
+        lines.append("* configured as Byzantine")
+
+    if "staleness" in summary:
+        lines.append("")
+        lines += table(["staleness", "mean_staleness"])
+
+    # In these tables, a title replaces the first of the two heading lines.
+    if any(device.claimed for device in status.devices):
+        lines += ["", "claimed by the devices, not verified:"]
+        lines += table(["claimed"])[1:]
+    if any("metrics" in device.claimed for device in status.devices):
+        lines += ["", "latest metrics of the devices, not verified:"]
+        lines += table(["reported"])[1:]
+    return lines
+
+
 def _bytes_table(summary: Mapping[str, Any]) -> Table:
     """The traffic of all devices by layer and direction: in total, and per round and device."""
-    divisor = summary["rounds"] * devices_in_a_round(summary)
+    device_rounds = summary["rounds"] * devices_in_a_round(summary)
     setup = summary.get("setup", {})
     unfinished = summary.get("unfinished", {}).get("bytes", {})
+
     rows = []
     for layer in summary["bytes"]["up"]:
         row = [layer]
         for direction in ("up", "down"):
-            count = summary["bytes"][direction][layer]
-            recorded = count - unfinished.get(direction, {}).get(layer, 0)
-            row += [f"{count:,}", f"{recorded / divisor:,.0f}" if divisor else "–"]
+            total = summary["bytes"][direction][layer]
+            in_finished_rounds = total - unfinished.get(direction, {}).get(layer, 0)
+            row.append(f"{total:,}")
+            row.append(f"{in_finished_rounds / device_rounds:,.0f}" if device_rounds else "–")
         for direction in ("up", "down"):
-            before = setup.get(direction, {}).get(layer)
-            row.append("–" if before is None else f"{before:,}")
+            in_setup = setup.get(direction, {}).get(layer)
+            row.append("–" if in_setup is None else f"{in_setup:,}")
         rows.append(row)
-    headings = ["\nlayer", "up:\ntotal", "per round\nand device"]
-    headings += ["down:\ntotal", "per round\nand device", "setup:\nup", "\ndown"]
+
+    headings = [
+        "\nlayer",
+        "up:\ntotal",
+        "per round\nand device",
+        "down:\ntotal",
+        "per round\nand device",
+        "setup:\nup",
+        "\ndown",
+    ]
     return Table(headings, rows)
 
 
 def _reasons_table(reasons: Iterable[Reason]) -> Table:
     rows = []
-    for each in reasons:
-        first, last = each["rounds"]
-        text = f"{each['kind']}: {printable(each['reason'])}"
+    for entry in reasons:
+        first, last = entry["rounds"]
+        text = f"{entry['kind']}: {printable(entry['reason'])}"
         rounds = f"{first}" if first == last else f"{first}–{last}"
-        rows.append([text, str(each["device"]), str(each["times"]), rounds])
+        rows.append([text, str(entry["device"]), str(entry["times"]), rounds])
     return Table(["reason", "device", "times", "rounds"], rows)

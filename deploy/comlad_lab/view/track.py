@@ -36,6 +36,8 @@ Kind = Literal["tensorboard", "mlflow", "wandb"]
 
 @dataclass(frozen=True, slots=True)
 class TrackedRun:
+    """The description of a run that a tracker stores with its metrics."""
+
     name: str
     parameters: dict[str, str | int | float | bool]
     directory: Path  # for TensorBoard's files
@@ -48,15 +50,23 @@ def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None
     for directory in directories:
         if not any((directory / name).exists() for name in ("rounds.jsonl", "results.json")):
             raise ConfigError(f"{directory} contains neither a run nor a study", code="unreadable")
+
     for directory in directories:
-        if (file := directory / "results.json").exists():
-            with reading(file):
-                study = json.loads(file.read_text("utf-8"))
-                runs = [_read_study_run(study["name"], run, file) for run in study["runs"]]
-            for run, evaluations in runs:
-                _write(kind, run, evaluations)
+        results = directory / "results.json"
+        if results.exists():
+            _track_study(results, kind)
+        elif follow:
+            track_run(directory, kind, _wait_for(directory))
         else:
-            track_run(directory, kind, _wait_for(directory) if follow else lambda seconds: True)
+            track_run(directory, kind, wait_for_end=lambda seconds: True)
+
+
+def _track_study(file: Path, kind: Kind) -> None:
+    with reading(file):
+        study = json.loads(file.read_text("utf-8"))
+        runs = [_read_study_run(study["name"], run, file) for run in study["runs"]]
+    for run, evaluations in runs:
+        _write(kind, run, evaluations)
 
 
 @contextmanager
@@ -84,13 +94,20 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
     finally:
         if process is not None:
             output = process.end(_PATIENCE_S)
-            print("" if hidden else output, end="")
+            if not hidden:
+                print(output, end="")
 
 
 def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
+    """Log the rounds of one run, including new rounds until `wait_for_end` returns True."""
     file = directory / "experiment.toml"
     parameters = dict(_flatten(read_toml(file)))
-    run = TrackedRun(str(parameters["name"]), parameters, directory, file.stat().st_mtime)
+    run = TrackedRun(
+        name=str(parameters["name"]),
+        parameters=parameters,
+        directory=directory,
+        started=file.stat().st_mtime,
+    )
     next(RunReader(directory).read(), None)  # fail before creating an empty run in the tracker
     _write(kind, run, _follow(RunReader(directory), wait_for_end))
 
@@ -99,8 +116,8 @@ def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -
     with open_tracker(kind, run) as (location, log):
         print(f"{kind}: logging {run.name} to {location}", flush=True)
         for values in rounds:
-            others = {_grouped(name): value for name, value in values.items() if name != "rounds"}
-            log(int(values["rounds"]), others)
+            metrics = {_grouped(name): value for name, value in values.items() if name != "rounds"}
+            log(int(values["rounds"]), metrics)
 
 
 def _grouped(name: str) -> str:
@@ -118,26 +135,32 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
     while not is_over:
         is_over = wait_for_end(_POLL_S)  # check before reading, so that no final round is missed
         for record in run.read():
-            if record.round >= closed:
-                if record.sites:  # they describe the model before the round
-                    yield {"rounds": closed, "seconds": seconds, **site_metrics(record.sites)}
-                closed = record.round + 1
-                seconds = run.totals.seconds
-                yield run.totals.row(record)
-    if (final := run.totals.sites) and final["rounds"] == closed:
+            if record.round < closed:
+                continue
+            if record.sites:  # these metrics describe the model before the round
+                yield {"rounds": closed, "seconds": seconds, **site_metrics(record.sites)}
+            closed = record.round + 1
+            seconds = run.totals.seconds
+            yield run.totals.row(record)
+
+    final = run.totals.sites
+    if final and final["rounds"] == closed:
         yield {"rounds": closed, "seconds": seconds, **site_metrics(final["metrics"])}
 
 
 def _wait_for(directory: Path) -> WaitForEnd:
+    """Wait for a run to end. A stopped run that has a checkpoint may still be resumed."""
     from comlad_server.checkpoint_files import checkpoint_path  # keeps the side process small
 
     is_stopped = False
 
     def wait(seconds: float) -> bool:
         nonlocal is_stopped
-        if (summary := read_summary(directory)) is not None:
+        summary = read_summary(directory)
+        if summary is not None:
             rounds = summary["rounds"]
-            if "stopped" not in summary or not checkpoint_path(directory, rounds).exists():
+            can_resume = "stopped" in summary and checkpoint_path(directory, rounds).exists()
+            if not can_resume:
                 return True
             if not is_stopped:
                 reason = f"{summary['stopped']}, after {rounds} rounds"
@@ -156,34 +179,51 @@ def _read_study_run(
     name = ", ".join([*run["labels"].values(), f"seed {run['seed']}"])
     parameters = {"study": study, **run["labels"], "seed": run["seed"]}
     directory = file.parent / "tensorboard" / name.replace("/", "|")
-    columns = {key: [math.nan if x is None else x for x in v] for key, v in run["metrics"].items()}
+
+    columns = {}
+    for metric, values in run["metrics"].items():
+        columns[metric] = [math.nan if value is None else value for value in values]
     columns.update(rounds=run["rounds"], up_message_bytes=run["uplink"], seconds=run["seconds"])
     rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
-    return TrackedRun(name, parameters, directory, file.stat().st_mtime), rows
+
+    started = file.stat().st_mtime
+    return TrackedRun(name=name, parameters=parameters, directory=directory, started=started), rows
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested tables under dotted keys, with lists encoded as JSON."""
     for key, value in table.items():
+        name = f"{prefix}{key}"
         if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{key}.")
+            yield from _flatten(value, prefix=f"{name}.")
+        elif isinstance(value, list):
+            yield name, json.dumps(value)
         else:
-            yield f"{prefix}{key}", json.dumps(value) if isinstance(value, list) else value
+            yield name, value
 
 
 def check_installed(kind: Kind, option: str) -> None:
+    """Raise ConfigError if the tracker's package is missing; the message names `option`."""
     package = "tensorboardX" if kind == "tensorboard" else kind
     require_packages(f"{option} {kind}", package, key=option)
 
 
 def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]:
     """Start a run in a tracker. Leaving the context waits until everything is stored."""
-    return {"tensorboard": _tensorboard, "mlflow": _mlflow, "wandb": _wandb}[kind](run)
+    match kind:
+        case "tensorboard":
+            return _tensorboard(run)
+        case "mlflow":
+            return _mlflow(run)
+        case "wandb":
+            return _wandb(run)
 
 
 @contextmanager
 def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
     # Make `import torch` fail; tensorboardX would spend 1.6 s and 219 MB on it for one type.
-    if hides_torch := "torch" not in sys.modules:
+    hides_torch = "torch" not in sys.modules
+    if hides_torch:
         sys.modules["torch"] = None  # type: ignore[assignment]
     try:
         from tensorboardX import SummaryWriter
@@ -194,10 +234,10 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
             del sys.modules["torch"]
 
     def log(rounds: int, values: dict[str, float]) -> None:
-        time = run.started + values["seconds"]  # so "relative" time is training time
+        timestamp = run.started + values["seconds"]  # so "relative" time is training time
         scalars = [Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
         # One event for all values is several times faster than one add_scalar call per value.
-        writer.file_writer.add_summary(Summary(value=scalars), rounds, time)
+        writer.file_writer.add_summary(Summary(value=scalars), rounds, timestamp)
 
     for earlier in run.directory.glob(f"events.out.tfevents.*{_SUFFIX}"):
         earlier.unlink()
@@ -213,11 +253,15 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
 def _mlflow(run: TrackedRun) -> Iterator[Tracker]:
     import mlflow
 
-    started = mlflow.start_run(run_name=run.name)
+    def log(rounds: int, values: dict[str, float]) -> None:
+        # Asynchronous logging sends the metrics in batches.
+        mlflow.log_metrics(values, step=rounds, synchronous=False)
+
+    mlflow_run = mlflow.start_run(run_name=run.name)
     mlflow.log_params(run.parameters)
-    location = f"run {started.info.run_id} at {mlflow.get_tracking_uri()}"
-    try:  # asynchronous logging sends the metrics in batches
-        yield location, lambda t, values: mlflow.log_metrics(values, step=t, synchronous=False)
+    location = f"run {mlflow_run.info.run_id} at {mlflow.get_tracking_uri()}"
+    try:
+        yield location, log
     finally:
         mlflow.flush_async_logging()
         mlflow.end_run()
@@ -227,16 +271,24 @@ def _mlflow(run: TrackedRun) -> Iterator[Tracker]:
 def _wandb(run: TrackedRun) -> Iterator[Tracker]:
     import wandb
 
-    started = wandb.init(name=run.name, config=run.parameters)
+    def log(rounds: int, values: dict[str, float]) -> None:
+        wandb_run.log(values, step=rounds)
+
+    wandb_run = wandb.init(name=run.name, config=run.parameters)
     try:
-        yield started.url or started.dir, lambda t, values: started.log(values, step=t)
+        yield wandb_run.url or wandb_run.dir, log
     finally:
-        started.finish()
+        wandb_run.finish()
 
 
 def _main(link: socket, kind: Kind, directory: str) -> None:
     """Log a run until the parent closes the socket."""
-    track_run(Path(directory), kind, lambda seconds: any(select([link], [], [], seconds)))
+
+    def wait_for_parent(seconds: float) -> bool:
+        readable, _, _ = select([link], [], [], seconds)
+        return bool(readable)
+
+    track_run(Path(directory), kind, wait_for_parent)
 
 
 if __name__ == "__main__":

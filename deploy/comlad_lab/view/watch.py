@@ -33,7 +33,8 @@ from comlad_lab.text import describe_layers
 if TYPE_CHECKING:  # rich is optional
     from rich.console import RenderableType
 
-_METHOD = f"/{pb.DESCRIPTOR.services_by_name['WatchService'].full_name}/Watch"
+_SERVICE = pb.DESCRIPTOR.services_by_name["WatchService"]
+_METHOD = f"/{_SERVICE.full_name}/Watch"
 # STOPPED is not final: another server may resume the run.
 _FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
 # The time limits of --once: for an answer to begin, and for a large status to arrive.
@@ -53,6 +54,8 @@ _COUNTS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
 _DETAILS: Final = ("reported", "claimed", "measured", "reason")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _OTHER_LINES = 7
+_HEADING_LINES = 2
+_MAX_CAUGHT_LINES = 4
 
 # Called with each status, and with None when the connection is lost.
 Show = Callable[[RunStatus | None], None]
@@ -66,8 +69,10 @@ def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json
     """Show the status of a run until it ends; waits for a server that has not started yet."""
     check_address("the server address", server)
     keys = key_directory(server, keys, WATCHER, insecure=insecure)
-    is_live = not as_json and sys.stdout.isatty() and find_spec("rich")
-    with live_table(once) if is_live else nullcontext(line_printer(as_json)) as show:
+
+    is_live = not as_json and sys.stdout.isatty() and find_spec("rich") is not None
+    display = live_table(once) if is_live else nullcontext(line_printer(as_json))
+    with display as show:
         last = asyncio.run(_follow(server, keys, show, once=once))
     if last.state == RunState.FAILED and not once:
         raise WatchError(f"the run failed: {last.reason}")
@@ -75,7 +80,8 @@ def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json
 
 async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> RunStatus:
     """Show each status until the run ends, and return the last one; reconnects if necessary."""
-    timeout_s, status_s = (_ONCE_TIMEOUT_S, _ONCE_STATUS_S) if once else (None, None)
+    timeout_s = _ONCE_TIMEOUT_S if once else None
+    status_s = _ONCE_STATUS_S if once else None
     connector = Connector(server, keys, timeout_s)
     while True:
         reason = "the server ended the call"
@@ -88,7 +94,8 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
                 await asyncio.wait_for(responses.initial_metadata(), timeout_s)
                 async for response in responses:
                     connector.admitted()
-                    show(status := _read_status(response))
+                    status = _read_status(response)
+                    show(status)
                     if once or status.state in _FINAL_STATES:
                         return status
         except ServerRefusedError as error:
@@ -101,6 +108,7 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
                 reason = f"{error.code().name}: {error.details()}"
                 raise WatchError(f"the request to {server} failed: {reason}") from error
             reason = str(error.details())
+
         if once:
             raise WatchError(f"the server at {server} is shutting down", code="unavailable")
         show(None)
@@ -133,24 +141,54 @@ def line_printer(as_json: bool) -> Show:
 
 
 def status_line(status: RunStatus) -> str:
+    """Summarize the status of a run in one line."""
     layer = "tcp" if "tcp" in status.bytes["up"] else "message"
-    up, down = (readable_bytes(layers[layer]) for layers in status.bytes.values())
-    parts = [f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}"]
-    parts += [*_metrics(status), f"up {up}, down {down} ({layer})", _devices_text(status)]
-    if late := [str(device.device) for device in status.devices if device.late]:
-        parts.append(f"late: {listed(late)}")
-    if stale := [each for each in status.devices if each.staleness]:
-        stale.sort(key=lambda each: -(each.staleness or 0))
-        texts = [f"device {e.device} by {e.staleness} (counted {e.counted:.0%})" for e in stale]
-        parts.append(f"stale: {listed(texts, most=3)}")
-    if unused := [e for e in status.devices if e.counted is not None and e.staleness is None]:
-        texts = [f"device {each.device} (counted {each.counted:.0%})" for each in unused]
-        parts.append(f"no cached update: {listed(texts, most=3)}")
-    parts += _caught_texts(status)
-    if faulty := [device for device in status.devices if device.reason and not device.caught]:
-        worst = max(faulty, key=lambda device: device.rejected + device.stray)
-        parts.append(f"most faults: device {worst.device}, {worst.reason}")
-    return "; ".join(filter(None, [*parts, _expiring_text(status), status.reason]))
+    up = readable_bytes(status.bytes["up"][layer])
+    down = readable_bytes(status.bytes["down"][layer])
+    parts = [
+        f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}",
+        *_metrics(status),
+        f"up {up}, down {down} ({layer})",
+        _devices_text(status),
+        *_straggler_texts(status),
+        *_caught_texts(status),
+        _faults_text(status),
+        _expiring_text(status),
+        status.reason,
+    ]
+    return "; ".join(part for part in parts if part)
+
+
+def _straggler_texts(status: RunStatus) -> Iterator[str]:
+    """List the devices that are late, that are stale, and that have no cached update."""
+    late = [str(device.device) for device in status.devices if device.late]
+    if late:
+        yield f"late: {listed(late)}"
+
+    stale = [device for device in status.devices if device.staleness]
+    if stale:
+        stale.sort(key=lambda device: device.staleness or 0, reverse=True)
+        texts = [
+            f"device {device.device} by {device.staleness} (counted {device.counted:.0%})"
+            for device in stale
+        ]
+        yield f"stale: {listed(texts, most=3)}"
+
+    uncached = []
+    for device in status.devices:
+        if device.counted is not None and device.staleness is None:
+            uncached.append(f"device {device.device} (counted {device.counted:.0%})")
+    if uncached:
+        yield f"no cached update: {listed(uncached, most=3)}"
+
+
+def _faults_text(status: RunStatus) -> str:
+    """The device with the most faults among those not caught by an audit; empty if none."""
+    faulty = [device for device in status.devices if device.reason and not device.caught]
+    if not faulty:
+        return ""
+    worst = max(faulty, key=lambda device: device.rejected + device.stray)
+    return f"most faults: device {worst.device}, {worst.reason}"
 
 
 @contextmanager
@@ -164,11 +202,14 @@ def live_table(once: bool) -> Iterator[Show]:
 
     def show(status: RunStatus | None) -> None:
         nonlocal last
-        if status is None and last is not None:
-            status = last._replace(reason="lost the connection to the server; reconnecting")
-        if (last := status) is not None:
-            height = sys.maxsize if once else console.height
-            live.update(status_table(last, height, console.width), refresh=not once)
+        if status is not None:
+            last = status
+        elif last is not None:
+            last = last._replace(reason="lost the connection to the server; reconnecting")
+        else:
+            return
+        height = sys.maxsize if once else console.height
+        live.update(status_table(last, height, console.width), refresh=not once)
 
     with Live(console=console, auto_refresh=False) as live, ExitStack() as stack:
         # Route log messages through Live's sys.stderr, so that the next table does not erase them.
@@ -180,6 +221,7 @@ def live_table(once: bool) -> Iterator[Show]:
 
 
 def status_table(status: RunStatus, height: int, width: int) -> "RenderableType":
+    """Render the status for a terminal of this size, listing as many devices as fit."""
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
@@ -193,22 +235,31 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(f"round {status.closed_rounds} of {status.rounds}"),
         Text(_time_left(status)),
     )
-    faults = [f"{name}: {n}" for kind, name in _FAULT_NAMES.items() if (n := status.faults[kind])]
-    lines = [
-        Text("   ".join(_metrics(status))),
-        *(Text(text, "yellow") for text in (_expiring_text(status), status.reason) if text),
-        *(Text(text, "red", no_wrap=True) for text in _caught_texts(status)),
-        Text(),
-        *(Text(f"{way:<6}{describe_layers(layers)}") for way, layers in status.bytes.items()),
-        Text(),
-        Text("; ".join([_devices_text(status), *faults])),
-    ]
+
+    lines = [Text("   ".join(_metrics(status)))]
+    for warning in (_expiring_text(status), status.reason):
+        if warning:
+            lines.append(Text(warning, style="yellow"))
+    for text in _caught_texts(status):
+        lines.append(Text(text, style="red", no_wrap=True))
+    lines.append(Text())
+    for direction, layers in status.bytes.items():
+        lines.append(Text(f"{direction:<6}{describe_layers(layers)}"))
+    lines.append(Text())
+
+    counts = [_devices_text(status)]
+    for kind, name in _FAULT_NAMES.items():
+        if status.faults[kind]:
+            counts.append(f"{name}: {status.faults[kind]}")
+    lines.append(Text("; ".join(counts)))
+
     limit = max(height - _OTHER_LINES - len(lines), 1)
     table = device_table(status, _COUNTS + _DETAILS, limit=limit, width=width)
-    rows = Text("\n".join(table[2:]))
+    headings = Text("\n".join(table[:_HEADING_LINES]), style="dim")
+    rows = Text("\n".join(table[_HEADING_LINES:]))
     for connection, color in _CONNECTION_COLORS.items():
         rows.highlight_words([f"  {connection}  "], color)
-    return Group(head, *lines, Text("\n".join(table[:2]), "dim"), rows)
+    return Group(head, *lines, headings, rows)
 
 
 def _time_left(status: RunStatus) -> str:
@@ -219,7 +270,7 @@ def _time_left(status: RunStatus) -> str:
 
 
 def _metrics(status: RunStatus) -> list[str]:
-    texts = [*map(printable, describe_metrics(status.metrics))]
+    texts = [printable(text) for text in describe_metrics(status.metrics)]
     if status.rounds_per_second is not None:
         texts.append(f"{status.rounds_per_second:.1f} rounds/s")
     if status.checkpoint_round is not None:
@@ -228,10 +279,15 @@ def _metrics(status: RunStatus) -> list[str]:
 
 
 def _caught_texts(status: RunStatus) -> list[str]:
-    texts = [f"device {each.device} was {each.caught}" for each in status.devices if each.caught]
-    if len(texts) > 4:
-        texts[3:] = [f"{len(texts) - 3} more devices excluded"]
-    return [*texts, *map(printable, status.rollbacks[-1:])]
+    """The devices that audits have caught, and the latest rollback."""
+    caught = [device for device in status.devices if device.caught]
+    texts = [f"device {device.device} was {device.caught}" for device in caught]
+    if len(texts) > _MAX_CAUGHT_LINES:
+        texts = texts[: _MAX_CAUGHT_LINES - 1]
+        texts.append(f"{len(caught) - len(texts)} more devices excluded")
+    if status.rollbacks:
+        texts.append(printable(status.rollbacks[-1]))
+    return texts
 
 
 def _devices_text(status: RunStatus) -> str:
