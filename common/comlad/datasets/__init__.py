@@ -1,4 +1,9 @@
-"""Datasets: read samples from files, packages and functions, and split them into subsets."""
+"""Datasets: read samples from files, packages and functions, and split them into subsets.
+
+Start with `SampleData.load` in `_sample_data.py`. It reads `Samples` (`_sources.py`), splits them
+(`_splits.py`), encodes them for the model (`_encoding.py`), and returns `Data` (`_data.py`).
+`_device_data.py` does the same for federated data, which stays on the devices.
+"""
 
 from comlad.datasets._array_files import read_arrays
 from comlad.datasets._data import Arrays, Data, select_subsets

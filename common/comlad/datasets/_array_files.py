@@ -28,38 +28,53 @@ _IDX_TYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 # The maximum size of the dense feature matrix; rcv1, with 47,236 features, would need 7.1 GiB.
 _MAX_GIB = 4
 _MAX_SHOWN = 40  # characters of a malformed token in an error message
+_MAX_INDEX_DIGITS = 9
+_GZIP_MAGIC = b"\x1f\x8b"
 
 
 def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
     """Read the arrays `features` and `labels` and, if present, `owners` and a test set."""
     names, arrays = read_arrays(source, _NPZ_NAMES)
-    for name in ("features", "labels") if needs_labels else ("features",):
+    required = ("features", "labels") if needs_labels else ("features",)
+    for name in required:
         problem = f"the array {name} is missing; found {', '.join(names) or 'no arrays'}"
         check_data(name in arrays, source, problem, "missing")
-    features, labels, owners, *test = map(arrays.get, _NPZ_NAMES)
-    if labels is None:
+    if "labels" not in arrays:
         return Samples.unlabelled(source, arrays["features"])
-    has_test = test[0] is not None
+
+    has_test_features = "test_features" in arrays
+    has_test_labels = "test_labels" in arrays
     problem = "test_features and test_labels must be given together"
-    check_data(has_test == (test[1] is not None), source, problem, "missing")
-    return Samples.checked(source, features, labels, owners=owners, test=test if has_test else None)
+    check_data(has_test_features == has_test_labels, source, problem, "missing")
+    test = (arrays["test_features"], arrays["test_labels"]) if has_test_features else None
+    return Samples.checked(
+        source, arrays["features"], arrays["labels"], owners=arrays.get("owners"), test=test
+    )
 
 
 def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
-    """Return the names of all arrays in an .npz file, and the wanted arrays that it contains."""
+    """Return the names of all arrays in an .npz file, and the wanted arrays that it contains.
+
+    Raises:
+        ConfigError: The file is missing or corrupt, or a wanted array contains Python objects.
+    """
     check_data(Path(source).exists(), source, "the file does not exist", "unreadable")
     # For any other file type, numpy only reports that it would have to load a pickle.
     check_data(is_zipfile(source), source, "the file is not an .npz archive", "unreadable")
-    name = "the file"
+
+    being_read = "the file"
     try:
-        with open(source, "rb") as opened, np.load(opened, allow_pickle=False) as file:
+        with open(source, "rb") as file, np.load(file, allow_pickle=False) as archive:
             arrays = {}
-            for name in filter(file.files.__contains__, wanted):
-                arrays[name] = file[name]
-            return list(file.files), arrays
+            for name in wanted:
+                if name in archive.files:
+                    being_read = name
+                    arrays[name] = archive[name]
+            return list(archive.files), arrays
     except Exception as error:  # zipfile, zlib and numpy raise many types
         hint = f"; {_WITHOUT_OBJECTS}" if "pickle" in str(error) else ""
-        raise data_error(source, f"{name} cannot be read ({error}){hint}", "unreadable") from error
+        problem = f"{being_read} cannot be read ({error}){hint}"
+        raise data_error(source, problem, "unreadable") from error
 
 
 def read_idx_directory(source: str) -> Samples:
@@ -68,48 +83,73 @@ def read_idx_directory(source: str) -> Samples:
     If the directory contains several datasets, as EMNIST does, append the prefix of one:
     "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
     """
-    files = idx_files(path := Path(source))
-    names = sorted({name for name, _ in files})
-    choices = ", ".join(str(path / name) for name in names if name)
-    check_data(len(names) < 2, source, f"the directory has several datasets; choose from {choices}")
-    found = {content: file for (_, content), file in files.items()}
-    prefix = f"{names[0]}-" if any(names) else ""
+    path = Path(source)
+    files = idx_files(path)
+    datasets = sorted({dataset for dataset, _ in files})
+    choices = ", ".join(str(path / dataset) for dataset in datasets if dataset)
+    problem = f"the directory has several datasets; choose from {choices}"
+    check_data(len(datasets) < 2, source, problem)
+
+    by_content = {content: file for (_, content), file in files.items()}
+    prefix = f"{datasets[0]}-" if any(datasets) else ""
     for kind, dimensions in (("images", 3), ("labels", 1)):
         problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
-        check_data(f"train {kind}" in found, source, problem, "unreadable")
+        check_data(f"train {kind}" in by_content, source, problem, "unreadable")
+
     test = None
-    if {"test images", "test labels"} <= found.keys():
-        test = _read_idx(found["test images"]), _read_idx(found["test labels"])
-    images = _read_idx(found["train images"])
-    labels = _read_idx(found["train labels"])
+    if "test images" in by_content and "test labels" in by_content:
+        test = _read_idx(by_content["test images"]), _read_idx(by_content["test labels"])
+    images = _read_idx(by_content["train images"])
+    labels = _read_idx(by_content["train labels"])
     return Samples.checked(source, images, labels, test=test)
 
 
 def idx_files(source: Path) -> dict[tuple[str, str], Path]:
-    """The IDX files of DIRECTORY or DIRECTORY/NAME, by dataset and content ("train images")."""
-    directory, name = (source, None) if source.is_dir() else (source.parent, source.name)
+    """Find the IDX files in DIRECTORY, or those of one dataset in DIRECTORY/NAME.
+
+    Returns:
+        The files by dataset and content, such as ("emnist-letters", "train images"). The dataset
+        is "" if the file name has no prefix.
+    """
+    if source.is_dir():
+        directory = source
+        wanted_dataset = None
+    else:
+        directory = source.parent
+        wanted_dataset = source.name
+    if not directory.is_dir():
+        return {}
+
     files = {}
     # In this order, a plain file overrides its .gz.
-    for path in sorted(directory.iterdir(), reverse=True) if directory.is_dir() else ():
+    for path in sorted(directory.iterdir(), reverse=True):
         match = _IDX_NAME.fullmatch(path.name)
-        if match and name in (None, match["set"]):
+        if match is None:
+            continue
+        dataset = match["set"] or ""
+        if wanted_dataset is None or wanted_dataset == match["set"]:
             part = "train" if match["part"] == "train" else "test"
-            files[match["set"] or "", f"{part} {match['array']}"] = path
+            files[dataset, f"{part} {match['array']}"] = path
     return files
 
 
 def _read_idx(path: Path) -> Array:
     with as_data_error(str(path), "cannot be read"), path.open("rb") as file:
         content = _decompressed(file).read()
+
+    # The header has two zero bytes, a type code, the number of axes, and a uint32 for each axis.
     is_idx = len(content) >= 4 and content[:2] == b"\0\0" and content[2] in _IDX_TYPES
     check_data(is_idx, str(path), "the file is not in the IDX format", "unreadable")
-    start = 4 + 4 * content[3]
-    shape = tuple(np.frombuffer(content[4:start], ">u4").tolist()) if len(content) >= start else ()
     dtype = np.dtype(_IDX_TYPES[content[2]])
-    size = prod(shape) * dtype.itemsize
+    header_size = 4 + 4 * content[3]
+    shape = []
+    if len(content) >= header_size:
+        shape = np.frombuffer(content[4:header_size], ">u4").tolist()
+
+    data_size = prod(shape) * dtype.itemsize
     problem = f"the file has {len(content):,} bytes, which does not match its header"
-    check_data(len(content) - start == size, str(path), problem, "unreadable")
-    return np.frombuffer(content, dtype, offset=start).reshape(shape)
+    check_data(len(content) == header_size + data_size, str(path), problem, "unreadable")
+    return np.frombuffer(content, dtype, offset=header_size).reshape(shape)
 
 
 def read_libsvm(source: str) -> Samples:
@@ -120,48 +160,72 @@ def read_libsvm(source: str) -> Samples:
     """
     is_idx = _IDX_NAME.fullmatch(Path(source).name)
     check_data(not is_idx, source, "this is a single IDX file; use its directory")
+
     labels = array("d")
-    counts = array("q")
+    counts = array("q")  # the number of index:value pairs of each sample
     columns = array("q")
     values = array("d")
-
-    def malformed(token: bytes, expected: str) -> ConfigError:
-        text = token.decode("ascii", "backslashreplace")
-        text = text if len(text) <= _MAX_SHOWN else text[: _MAX_SHOWN - 1] + "…"
-        problem = f"line {number} has {text!r} where the LIBSVM format requires {expected}"
-        if number == 1 and b":" not in line:
-            problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
-        return data_error(source, problem, "unreadable")
-
     problem = "cannot be read as a plain or gzipped LIBSVM file"
     with as_data_error(source, problem), open(source, "rb") as file:
-        for number, line in enumerate(_decompressed(file), 1):  # noqa: B007 (see `malformed`)
-            if not (tokens := line.partition(b"#")[0].split()):
+        for number, line in enumerate(_decompressed(file), start=1):
+            content, _, _comment = line.partition(b"#")
+            tokens = content.split()
+            if not tokens:
                 continue
-            if not isfinite(label := _number(tokens[0])):
-                raise malformed(tokens[0], "a numeric label")
-            previous = 0
-            for token in tokens[1:]:
-                index, _, text = token.partition(b":")
-                if not index.isdigit() or not isfinite(value := _number(text)):
-                    raise malformed(token, "index:value, with an integer index and a finite value")
-                if len(index) > 9 or int(index) <= previous:
-                    raise malformed(token, f"an index above {previous} and below 10^9")
-                previous = int(index)
-                columns.append(previous - 1)
-                values.append(value)
+
+            label = _number(tokens[0])
+            if not isfinite(label):
+                raise _token_error(source, number, line, tokens[0], expected="a numeric label")
             labels.append(label)
             counts.append(len(tokens) - 1)
-    check_data(len(labels) > 0, source, "the file contains no samples", "missing")
+
+            previous_index = 0
+            for token in tokens[1:]:
+                index, _, value_text = token.partition(b":")
+                value = _number(value_text)
+                if not index.isdigit() or not isfinite(value):
+                    expected = "index:value, with an integer index and a finite value"
+                    raise _token_error(source, number, line, token, expected=expected)
+                if len(index) > _MAX_INDEX_DIGITS or int(index) <= previous_index:
+                    expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
+                    raise _token_error(source, number, line, token, expected=expected)
+                previous_index = int(index)
+                columns.append(previous_index - 1)
+                values.append(value)
+
+    features = _dense_matrix(source, counts=counts, columns=columns, values=values)
+    samples = Samples.checked(source, features, np.array(labels))
+    return replace(samples, omits_zeros=True)
+
+
+def _dense_matrix(
+    source: str, *, counts: Sequence[int], columns: Sequence[int], values: Sequence[float]
+) -> Array:
+    """Build a matrix from its entries in row order; row i has `counts[i]` entries."""
+    check_data(len(counts) > 0, source, "the file contains no samples", "missing")
     check_data(len(columns) > 0, source, "the samples have no features", "missing")
-    height = len(labels)
+    height = len(counts)
     width = int(np.max(columns)) + 1
-    size = height * width * 8 / 2**30
-    problem = f"{height} samples of {width} features need {size:.1f} GiB"
-    check_data(size <= _MAX_GIB, source, f"{problem}; the limit is {_MAX_GIB} GiB")
-    features = np.zeros((height, width))
-    features[np.repeat(np.arange(height), counts), np.asarray(columns)] = np.asarray(values)
-    return replace(Samples.checked(source, features, np.array(labels)), omits_zeros=True)
+    gibibytes = height * width * 8 / 2**30
+    problem = f"{height} samples of {width} features need {gibibytes:.1f} GiB"
+    check_data(gibibytes <= _MAX_GIB, source, f"{problem}; the limit is {_MAX_GIB} GiB")
+
+    matrix = np.zeros((height, width))
+    rows = np.repeat(np.arange(height), counts)
+    matrix[rows, np.asarray(columns)] = np.asarray(values)
+    return matrix
+
+
+def _token_error(
+    source: str, line_number: int, line: bytes, token: bytes, *, expected: str
+) -> ConfigError:
+    text = token.decode("ascii", "backslashreplace")
+    if len(text) > _MAX_SHOWN:
+        text = text[: _MAX_SHOWN - 1] + "…"
+    problem = f"line {line_number} has {text!r} where the LIBSVM format requires {expected}"
+    if line_number == 1 and b":" not in line:
+        problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
+    return data_error(source, problem, "unreadable")
 
 
 def _number(token: bytes) -> float:
@@ -172,4 +236,6 @@ def _number(token: bytes) -> float:
 
 
 def _decompressed(file: BufferedReader) -> BufferedIOBase:
-    return gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+    if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+        return gzip.GzipFile(fileobj=file)
+    return file

@@ -39,23 +39,36 @@ class Data:
 
     @property
     def has_classes(self) -> bool:
-        is_split = "sizes" in self.train and bool(np.any(self.train.get("classes", 1)))
-        return is_split and _are_classes(self.train.get("labels"))
+        """True if the training samples are split into subsets and labelled with classes."""
+        if "sizes" not in self.train:
+            return False
+        if "classes" in self.train and not np.any(self.train["classes"]):
+            return False
+        return _are_classes(self.train.get("labels"))
 
     def with_copies(self, subsets: Collection[int], rng: Generator) -> Self:
-        """Insert subsets of average size at these indices, drawn from all training samples."""
+        """Insert subsets of average size, each drawn at random from all training samples.
+
+        Byzantine devices get such copies when the samples are split among the honest devices.
+
+        Args:
+            subsets: The indices of the new subsets in the result.
+            rng: Draws the samples, without replacement within a subset.
+        """
         sizes = self.train["sizes"].astype(np.int64)
         total = int(sizes.sum())
-        size = round(sizes.mean())
+        average_size = round(sizes.mean())
         copies = sorted(subsets)
+
         members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
         for subset in copies:
-            members.insert(subset, _draw(total, size, rng))
+            members.insert(subset, _draw(total, average_size, rng))
+
         train = _samples_of(self.train, np.concatenate(members))
-        train["sizes"] = np.array([len(each) for each in members], np.int64)
+        train["sizes"] = np.array([len(indices) for indices in members], np.int64)
         if "scales" in train:
-            positions = copies - np.arange(len(copies))
-            train["scales"] = np.insert(train["scales"], positions, 1 / size)
+            positions = copies - np.arange(len(copies))  # np.insert counts only the old entries
+            train["scales"] = np.insert(train["scales"], positions, 1 / average_size)
         return replace(self, train=train, copies=tuple(copies))
 
     def without_copies(self) -> Self:
@@ -65,7 +78,9 @@ class Data:
         sizes = self.train["sizes"].astype(np.int64)
         kept = ~np.isin(np.arange(len(sizes)), self.copies)
         train = _samples_of(self.train, np.repeat(kept, sizes))
-        train |= {name: train[name][kept] for name in ("sizes", "scales") if name in train}
+        for name in ("sizes", "scales"):
+            if name in train:
+                train[name] = train[name][kept]
         return replace(self, train=train, copies=())
 
     def sampled(self, count: int, rng: Generator) -> Self:
@@ -75,6 +90,7 @@ class Data:
         """
         if "sizes" not in self.train:
             return self
+
         sizes = self.train["sizes"].astype(np.intp)
         chosen = _draw(int(sizes.sum()), count, rng)
         labels = self.train.get("labels")
@@ -82,16 +98,20 @@ class Data:
         if self.has_classes and labels is not None and labels[chosen].max() < labels.max():
             chosen[-1] = labels.argmax()
             chosen.sort()
-        subset_of = np.searchsorted(np.cumsum(sizes), chosen, "right")
+
+        subset_of = np.searchsorted(np.cumsum(sizes), chosen, side="right")
         train = _samples_of(self.train, chosen)
         train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
         if not self.held_out:
             return replace(self, train=train)
-        if labels is not None and labels is self.held_out.get("labels"):  # see `evaluation_data`
+
+        # `evaluation_data` uses the same arrays as training and as held-out samples.
+        if labels is not None and labels is self.held_out.get("labels"):
             held_out = {name: train[name] for name in self.held_out}
         else:
-            chosen = _draw(len(next(iter(self.held_out.values()))), count, rng)
-            held_out = {name: array[chosen] for name, array in self.held_out.items()}
+            any_array = next(iter(self.held_out.values()))
+            rows = _draw(len(any_array), count, rng)
+            held_out = {name: array[rows] for name, array in self.held_out.items()}
         return replace(self, train=train, held_out=held_out)
 
     def describe(self, holders: str = "") -> str | None:
@@ -100,49 +120,69 @@ class Data:
         For example "60,000 samples of 10 classes in 13 subsets: 310 to 9,120 samples, 2 to 10
         classes each; 10,000 test samples". `holders` describes which devices have the subsets.
         """
-        test = self.held_out
-        tests = f"; {_count(len(test['labels']), 'test sample')}" if test else ""
+        test_summary = ""
+        if self.held_out:
+            test_summary = "; " + _count(len(self.held_out["labels"]), "test sample")
         if not self.train:
-            return f"each device has its own{tests}"
-        if not {"labels", "sizes"} <= self.train.keys():
+            return f"each device has its own{test_summary}"
+        if "labels" not in self.train or "sizes" not in self.train:
             return None
+
         train = self.without_copies().train
         labels = train["labels"]
         sizes = train["sizes"].astype(np.intp)
-        text = _count(len(labels), "sample")
-        each = _range(sizes, "sample")
+        summary = _count(len(labels), "sample")
+        per_subset = _range(sizes, "sample")
         if self.has_classes:
-            codes = np.unique(labels, return_inverse=True)[1]
-            classes = int(codes.max()) + 1
-            text += f" of {_count(classes, 'class')}"
-            present = np.unique(np.repeat(np.arange(len(sizes)), sizes) * classes + codes)
-            each += ", " + _range(np.bincount(present // classes, minlength=len(sizes)), "class")
+            summary += " of " + _count(len(np.unique(labels)), "class")
+            per_subset += ", " + _range(_classes_per_subset(labels, sizes), "class")
         elif labels.ndim == 2 and train["features"].dtype == np.int64:
-            text += f" of up to {labels.shape[1]} tokens"
+            summary += f" of up to {labels.shape[1]} tokens"
+
         if len(sizes) > 1:
-            text += f" in {len(sizes)} subsets: {each} each"
-            text += f"; {holders}" if holders else ""
-        return text + tests
+            summary += f" in {len(sizes)} subsets: {per_subset} each"
+            if holders:
+                summary += f"; {holders}"
+        return summary + test_summary
 
 
 def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.float64]) -> Arrays:
     """Keep only the samples of some subsets, without changing their functions f_k.
 
-    `scales` has s_k for all N subsets. If `train` has no `sizes`, each subset has one sample.
+    Args:
+        train: The training arrays; see `Data`. Without `sizes`, each subset has one sample.
+        subsets: The indices of the subsets to keep.
+        scales: s_k for all N subsets.
+
+    Returns:
+        Training arrays in which the other subsets are empty. They may be views of `train`.
     """
     sizes = train.get("sizes", np.ones(len(scales), np.int64)).astype(np.int64)
-    kept = np.zeros(len(sizes), bool)
-    kept[subsets] = True
-    chosen: Any = np.repeat(kept, sizes)
-    first, last = np.flatnonzero(chosen)[[0, -1]]
-    if chosen[first : last + 1].all():  # a view is enough
-        chosen = slice(first, last + 1)
-    selected = _samples_of(train, chosen)
-    selected |= {"sizes": np.where(kept, sizes, 0), "scales": scales}
+    is_subset_kept = np.zeros(len(sizes), bool)
+    is_subset_kept[subsets] = True
+    is_sample_kept = np.repeat(is_subset_kept, sizes)
+
+    first, last = np.flatnonzero(is_sample_kept)[[0, -1]]
+    span = slice(first, last + 1)
+    is_contiguous = is_sample_kept[span].all()  # then a slice avoids a copy
+    selected = _samples_of(train, span if is_contiguous else is_sample_kept)
+    selected["sizes"] = np.where(is_subset_kept, sizes, 0)
+    selected["scales"] = scales
+
+    # The highest label may not occur in the selected subsets.
     labels = train.get("labels")
     if _are_classes(labels) and "classes" not in train:
         selected["classes"] = np.array([labels.max() + 1], np.int64)
     return selected
+
+
+def _classes_per_subset(labels: NDArray[Any], sizes: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Count the distinct labels in each subset."""
+    classes, class_of = np.unique(labels, return_inverse=True)
+    subset_of = np.repeat(np.arange(len(sizes)), sizes)
+    # Encode each (subset, class) pair as one integer.
+    pairs = np.unique(subset_of * len(classes) + class_of)
+    return np.bincount(pairs // len(classes), minlength=len(sizes))
 
 
 def _are_classes(labels: NDArray[Any] | None) -> TypeGuard[NDArray[Any]]:
@@ -168,5 +208,7 @@ def _range(counts: NDArray[np.intp], noun: str) -> str:
 
 
 def _count(number: int, noun: str) -> str:
-    plural = "" if number == 1 else "es" if noun.endswith("s") else "s"
-    return f"{number:,} {noun}{plural}"
+    if number == 1:
+        return f"1 {noun}"
+    suffix = "es" if noun.endswith("s") else "s"
+    return f"{number:,} {noun}{suffix}"

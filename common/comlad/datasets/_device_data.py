@@ -39,27 +39,38 @@ def read_device_samples(
 ) -> dict[int, Samples]:
     """Read and arrange the samples of some devices; return them unscaled, by ascending id.
 
-    In `source`, {device} stands for the device id. With `private`, a table's rows with invalid
-    values are marked as empty instead of raising ConfigError.
+    Args:
+        problem: The settings that the server announced.
+        source: The value of --data, in which {device} stands for the device id.
+        devices: The ids of this process's devices.
+        private: Mark a table's rows with invalid values as empty, instead of raising an error.
+
+    Raises:
+        ConfigError: A source cannot be read or does not fit the announced columns and classes.
     """
     if len(devices) > 1 and DEVICE_ID not in source:
         hint = "each device of the process needs its own data"
         raise invalid("--data", source, f"must contain {DEVICE_ID}", hint)
+
     encoding = described_encoding(problem)
+    read = problem.read_privately if private else problem.read_source
+    arrange = encoding.arranged_privately if private else encoding.arranged
     samples = {}
     for device in sorted(devices):
+        device_source = source.replace(DEVICE_ID, str(device))
         # A Python file is executed only if --data names it.
-        own = load_references({"data": source.replace(DEVICE_ID, str(device))})["data"]
-        read = problem.read_privately if private else problem.read_source
-        arrange = encoding.arranged_privately if private else encoding.arranged
-        samples[device] = arrange(own, replace(read(own), test=None))
+        device_source = load_references({"data": device_source})["data"]
+        samples[device] = arrange(device_source, replace(read(device_source), test=None))
     return samples
 
 
 def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
     """Warn about id columns and outliers in the result of `read_device_samples`."""
     encoding = described_encoding(problem)
-    return sorted({text for own in samples.values() for text in column_warnings(encoding, own)})
+    warnings: set[str] = set()
+    for device_samples in samples.values():
+        warnings.update(column_warnings(encoding, device_samples))
+    return sorted(warnings)
 
 
 def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: int) -> Arrays:
@@ -68,11 +79,13 @@ def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: 
     Subset k holds the samples of device k, and f_k is their mean loss. The other subsets are empty.
     """
     encoding = described_encoding(problem)
-    parts = [problem.encoded(encoding, own.features, own.labels) for own in samples.values()]
+    parts = [problem.encoded(encoding, raw.features, raw.labels) for raw in samples.values()]
     sizes = np.zeros(subsets, np.int64)
     sizes[list(samples)] = [len(part["labels"]) for part in parts]
+
     blocks: list[Array] = [part["features"] for part in parts]
-    if len({block.dtype for block in blocks}) > 1:
+    has_mixed_dtypes = len({block.dtype for block in blocks}) > 1
+    if has_mixed_dtypes:  # concatenation would turn pixels into floats without scaling them
         blocks = [block / 255 if block.dtype == np.uint8 else block for block in blocks]
     arrays = {
         "features": blocks[0] if len(blocks) == 1 else np.concatenate(blocks),
@@ -81,12 +94,16 @@ def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: 
         "scales": 1 / np.maximum(sizes, 1),
         **problem.class_arrays(encoding),
     }
-    if empty := [own.is_empty for own in samples.values() if own.is_empty is not None]:
-        # Otherwise the server could make one sample overflow, and detect it from the timing.
-        is_finite = np.isfinite(features := arrays["features"])
+
+    empty_masks = [raw.is_empty for raw in samples.values() if raw.is_empty is not None]
+    if empty_masks:  # the samples were read privately
+        # The server chooses the scales, so it could make one sample overflow and detect that from
+        # the timing. Such samples therefore become empty too.
+        features = arrays["features"]
+        is_finite = np.isfinite(features)
         overflows = ~is_finite.reshape(len(features), -1).all(axis=1)
         arrays["features"] = np.where(is_finite, features, 0)
-        arrays["is_empty"] = np.concatenate(empty) | overflows
+        arrays["is_empty"] = np.concatenate(empty_masks) | overflows
     return arrays
 
 
@@ -108,23 +125,37 @@ def hold_out(
         requirement = "must leave samples for both training and reporting"
         hint = f"device {device} would hold out {count} of its {size} samples"
         require(0 < count < size, "held_out", problem.held_out_fraction, requirement, hint)
+
         # Unlike a permutation, this keeps most of the selection if samples are appended later.
-        order = device_generator(key, Purpose.HELD_OUT, 0).random(size).argsort(kind="stable")
-        chosen = ends[device] - size + np.sort(order[:count])
+        rng = device_generator(key, Purpose.HELD_OUT, 0)
+        order = rng.random(size).argsort(kind="stable")
+        start = ends[device] - size
+        chosen = start + np.sort(order[:count])
         held_out[device] = {name: arrays[name][chosen] for name in ("features", "labels")}
         is_kept[chosen] = False
         sizes[device] -= count
-    kept = {name: arrays[name][is_kept] for name in ("features", "labels")}
-    return {**arrays, **kept, "sizes": sizes, "scales": 1 / np.maximum(sizes, 1)}, held_out
+
+    train = {
+        **arrays,
+        "features": arrays["features"][is_kept],
+        "labels": arrays["labels"][is_kept],
+        "sizes": sizes,
+        "scales": 1 / np.maximum(sizes, 1),
+    }
+    return train, held_out
 
 
 def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
-    """Read and arrange the server's test set, if there is one; also return warnings.
+    """Read and arrange the server's test set.
 
-    The returned problem has its columns, classes and class weights filled in.
+    Returns:
+        The problem with its columns, classes and class weights filled in from the test set; the
+        unscaled samples, or None if there is no test set; and warnings about the classes.
     """
-    if (source := problem.test) is None:
+    source = problem.test
+    if source is None:
         return problem, None, ()
+
     warnings: tuple[str, ...] = ()
     with reading_test_set():
         samples = problem.read_source(source).test_set()
@@ -133,17 +164,22 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
                 problem = replace(problem, columns=samples.columns)
             else:
                 problem = replace(problem, shape=samples.features.shape[1:])
-        if problem.classes is None and (classes := problem.classes_of(source, samples.labels)):
-            message = "only one class occurs; list all classes with classes = [...]"
-            check_data(len(classes) > 1, source, message, "missing")
-            problem = replace(problem, classes=classes)
-            warnings = class_warnings(described_encoding(problem))
+
+        if problem.classes is None:
+            classes = problem.classes_of(source, samples.labels)
+            if classes:
+                message = "only one class occurs; list all classes with classes = [...]"
+                check_data(len(classes) > 1, source, message, "missing")
+                problem = replace(problem, classes=classes)
+                warnings = class_warnings(described_encoding(problem))
+
         encoding = described_encoding(problem)
         samples = encoding.arranged(source, samples)
+
     if problem.class_weights == "balanced":
-        has_all = len(np.unique(samples.labels)) == len(encoding.classes or ())
+        has_all_classes = len(np.unique(samples.labels)) == len(encoding.classes or ())
         hint = "a class is missing from the test set, so the weights cannot be computed"
-        require(has_all, "class_weights", "balanced", "must be a list of numbers", hint)
+        require(has_all_classes, "class_weights", "balanced", "must be a list of numbers", hint)
         weights = balanced_weights(np.bincount(samples.labels))
         problem = replace(problem, class_weights=tuple(weights.tolist()))
     return problem, samples, warnings
@@ -151,13 +187,23 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
 
 def described_encoding(problem: SampleData) -> Encoding:
     """The encoding that a problem's settings specify."""
-    scales = label_scale = None
+    scales = None
     if problem.means and problem.deviations:
         scales = Scales(np.array(problem.means), np.array(problem.deviations))
+    label_scale = None
     if problem.label_scale:
-        label_scale = Scales(*np.array(problem.label_scale)[:, None])
-    layout = problem.label, problem.sample_shape, problem.columns, problem.class_labels
-    return Encoding(*layout, scales, label_scale, problem.has_raw_labels())
+        mean, deviation = problem.label_scale
+        label_scale = Scales.single(mean, deviation)
+
+    return Encoding(
+        label=problem.label,
+        shape=problem.sample_shape,
+        columns=problem.columns,
+        classes=problem.class_labels,
+        scales=scales,
+        label_scale=label_scale,
+        raw_labels=problem.has_raw_labels(),
+    )
 
 
 def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subsets: int) -> Data:
@@ -176,8 +222,13 @@ def open_columns(problem: object) -> tuple[str, ...]:
     """The columns whose scales are not known yet; the label comes last."""
     if not is_on_devices(problem):
         return ()
-    features = described_encoding(problem).feature_names if _lacks_scales(problem) else ()
-    return (*features, problem.label) if _lacks_label_scale(problem) else features
+
+    names: tuple[str, ...] = ()
+    if _lacks_scales(problem):
+        names += described_encoding(problem).feature_names
+    if _lacks_label_scale(problem):
+        names += (problem.label,)
+    return names
 
 
 def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
@@ -189,10 +240,13 @@ def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
     """
     if len(samples.labels) < _MIN_SAMPLES or not open_columns(problem):
         return None
+
     means, deviations = _open_scales(problem, samples)
-    steps = np.ldexp(1.0, np.frexp(deviations)[1] - _BITS)
-    rounded = np.where(deviations > 0, np.round(means / steps) * steps, means)
-    return Scales(rounded, np.round(deviations / steps) * steps)
+    _, exponents = np.frexp(deviations)
+    steps = np.ldexp(1.0, exponents - _BITS)
+    rounded_means = np.where(deviations > 0, np.round(means / steps) * steps, means)
+    rounded_deviations = np.round(deviations / steps) * steps
+    return Scales(rounded_means, rounded_deviations)
 
 
 def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
@@ -204,55 +258,77 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
     fewer reports, the server's samples are used instead.
     """
     names = open_columns(problem)
-    test = read_test_samples(problem)[1]
+    _, test, _ = read_test_samples(problem)
     if len(reports) <= 2 * f:
         reason = (
             f"only {len(reports)} devices reported column statistics, but {2 * f + 1} are required "
             f"(each with at least {_MIN_SAMPLES} samples)"
         )
-        if test is not None:
-            problem, warnings = with_test_scales(problem, test)
-            return problem, [f"{reason}; standardizing with the test set instead", *warnings]
-        scales = Scales(np.zeros(len(names)), np.ones(len(names)))
-        return _with_scales(problem, scales), [f"{reason}, so nothing is scaled; {_REMEDY}"]
+        return _with_fallback_scales(problem, test, reason)
+
     devices = sorted(reports)
+    # Both have the shape (devices, columns).
     means, deviations = np.stack([reports[device] for device in devices], axis=1)
-    mean = _trimmed_mean(means, f)
-    squares = deviations**2 + (means - mean) ** 2
-    deviation = np.sqrt(_trimmed_mean(squares, f))
+    common_mean = _trimmed_mean(means, f)
+    squared_distances = deviations**2 + (means - common_mean) ** 2
+    common_deviation = np.sqrt(_trimmed_mean(squared_distances, f))
+
     warnings = []
-    if rare := names_where(names, (deviation == 0) & squares.any(axis=0)):
+    varies_rarely = (common_deviation == 0) & squared_distances.any(axis=0)
+    if rare := names_where(names, varies_rarely):
         warnings.append(
             f"{rare}: not scaled, because it varies on at most {f} devices, which could be "
             f"Byzantine. A robust aggregator may keep its weight at 0; {_REMEDY}"
         )
     if test is not None and test.features.ndim == 2:
-        is_constant = _open_scales(problem, test).deviations == 0
-        if untested := names_where(names, is_constant & (deviation > 0)):
+        is_constant_in_test = _open_scales(problem, test).deviations == 0
+        if untested := names_where(names, is_constant_in_test & (common_deviation > 0)):
             warnings.append(
                 f"{untested}: constant in the test set but not on the devices, so the test metrics "
                 "may not be representative"
             )
-    deviation[deviation == 0] = 1  # the column may vary on trimmed or late-joining devices
-    is_far = np.sqrt(squares) > FAR * deviation
+
+    # A deviation of 0 would disable the column, which may vary on trimmed or future devices.
+    common_deviation[common_deviation == 0] = 1
+    is_far = np.sqrt(squared_distances) > FAR * common_deviation
     if far := names_where(names, is_far.any(axis=0)):
-        ids = names_where(tuple(map(str, devices)), is_far.any(axis=1))
+        device_names = tuple(str(device) for device in devices)
+        far_devices = names_where(device_names, is_far.any(axis=1))
         warnings.append(
-            f"{far}: devices {ids} report values more than {FAR} standard deviations from the "
-            f"common mean; {_CHECK_UNITS}, or {_REMEDY}"
+            f"{far}: devices {far_devices} report values more than {FAR} standard deviations from "
+            f"the common mean; {_CHECK_UNITS}, or {_REMEDY}"
         )
-    problem = _with_scales(problem, Scales(mean, deviation))
-    if test is not None and (far := far_columns(described_encoding(problem), test.features)):
-        warnings.append(f"{far}: the test set differs greatly from the devices; check the units")
+
+    problem = _with_scales(problem, Scales(common_mean, common_deviation))
+    if test is not None:
+        far = far_columns(described_encoding(problem), test.features)
+        if far:
+            warnings.append(
+                f"{far}: the test set differs greatly from the devices; check the units"
+            )
     return problem, warnings
+
+
+def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tuple[T, list[str]]:
+    """Scale the open columns by the test set if there is one; otherwise leave them unscaled."""
+    if test is not None:
+        problem, warnings = with_test_scales(problem, test)
+        return problem, [f"{reason}; standardizing with the test set instead", *warnings]
+
+    count = len(open_columns(problem))
+    identity = Scales(means=np.zeros(count), deviations=np.ones(count))
+    return _with_scales(problem, identity), [f"{reason}, so nothing is scaled; {_REMEDY}"]
 
 
 def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
     """Set the scales of the open columns from the server's samples; also return warnings."""
     means, deviations = _open_scales(problem, test)
-    constant = names_where(open_columns(problem), deviations == 0)
-    warnings = [f"{constant}: not scaled (constant in the test set); {_REMEDY}"] if constant else []
-    return _with_scales(problem, Scales(means, np.where(deviations > 0, deviations, 1))), warnings
+    warnings = []
+    if constant := names_where(open_columns(problem), deviations == 0):
+        warnings.append(f"{constant}: not scaled (constant in the test set); {_REMEDY}")
+
+    scales = Scales(means, np.where(deviations > 0, deviations, 1))
+    return _with_scales(problem, scales), warnings
 
 
 def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
@@ -260,10 +336,14 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     encoding = described_encoding(problem)
     if encoding.scales is None or len(encoding.shape) > 1:
         return []
+
     means, deviations = encoding.scales
-    own = [Scales.of(each.features) for each in samples.values()]
-    distances = np.max([np.hypot(each.deviations, each.means - means) for each in own], axis=0)
-    is_far = distances > FAR * deviations
+    distances = []  # for each device, the root mean square distance of each column from its mean
+    for device_samples in samples.values():
+        local = Scales.of(device_samples.features)
+        distances.append(np.hypot(local.deviations, local.means - means))
+    is_far = np.max(distances, axis=0) > FAR * deviations
+
     names = encoding.feature_names
     warnings = []
     if ignored := names_where(names, is_far & (deviations == 0)):
@@ -285,18 +365,25 @@ def _lacks_label_scale(problem: SampleData) -> bool:
 
 
 def _open_scales(problem: SampleData, samples: Samples) -> Scales:
-    parts = [Scales.of(samples.features)] if _lacks_scales(problem) else []
+    """Compute the scales of the open columns from arranged samples."""
+    parts = []
+    if _lacks_scales(problem):
+        parts.append(Scales.of(samples.features))
     if _lacks_label_scale(problem):
         parts.append(Scales.of(samples.labels))
-    return Scales(*np.concatenate(parts, axis=1))
+    means, deviations = np.concatenate(parts, axis=1)
+    return Scales(means, deviations)
 
 
 def _with_scales(problem: T, scales: Scales) -> T:
+    """Store the scales of the open columns in the problem's settings."""
     means = scales.means.tolist()
     deviations = scales.deviations.tolist()
-    if _lacks_label_scale(problem):
+    if _lacks_label_scale(problem):  # the label is the last open column
         problem = replace(problem, label_scale=(means.pop(), deviations.pop()))
-    return replace(problem, means=tuple(means), deviations=tuple(deviations)) if means else problem
+    if means:
+        problem = replace(problem, means=tuple(means), deviations=tuple(deviations))
+    return problem
 
 
 def _trimmed_mean(rows: Array, f: int) -> Array:

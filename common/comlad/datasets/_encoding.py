@@ -16,8 +16,17 @@ from comlad.errors import listed
 
 REGRESSION_HINT = 'for a regression, use kind = "ridge-regression", or "torch" with loss = "mse"'
 # The dtypes that cannot be sent to a device, and their replacements.
-_WIDENED = dict.fromkeys(("int8", "int16", "int32", "uint16", "uint32", "uint64"), "int64")
-_WIDENED["float16"] = "float32"
+_WIDENED = {
+    "int8": "int64",
+    "int16": "int64",
+    "int32": "int64",
+    "uint16": "int64",
+    "uint32": "int64",
+    "uint64": "int64",
+    "float16": "float32",
+}
+# Above this, float64 cannot represent every integer.
+MAX_EXACT_INTEGER = 2**53
 
 
 class Scales(NamedTuple):
@@ -32,9 +41,14 @@ class Scales(NamedTuple):
         values = values.reshape(len(values), -1)
         varies = np.ptp(values, axis=0) > 0  # std() of equal numbers can be nonzero due to rounding
         return cls(
-            np.where(varies, values.mean(axis=0, dtype=np.float64), values[0]),
-            np.where(varies, values.std(axis=0, dtype=np.float64), 0),
+            means=np.where(varies, values.mean(axis=0, dtype=np.float64), values[0]),
+            deviations=np.where(varies, values.std(axis=0, dtype=np.float64), 0),
         )
+
+    @classmethod
+    def single(cls, mean: float, deviation: float) -> "Scales":
+        """The scales of one column, such as a regression target."""
+        return cls(np.array([mean]), np.array([deviation]))
 
     def standardized(self, values: Array) -> Array:
         """Standardize samples of shape (m, …); constant columns become 0."""
@@ -62,15 +76,26 @@ class Encoding:
     def from_json(cls, table: Mapping[str, Any]) -> "Encoding":
         """Read the encoding from the contents of model.json."""
         columns = table["columns"]
+        if columns:
+            columns = tuple(columns)
         classes = table["classes"]
-        label_scale = table["label_scale"]
+        if classes:
+            classes = tuple(str(name) for name in classes)
+
+        scales = None
+        if table["deviations"]:
+            scales = Scales(np.array(table["means"]), np.array(table["deviations"]))
+        label_scale = None
+        if table["label_scale"]:
+            label_scale = Scales.single(*table["label_scale"])
+
         return cls(
-            table["label"],
-            tuple(table["shape"]),
-            columns and tuple(columns),
-            classes and tuple(map(str, classes)),
-            table["deviations"] and Scales(np.array(table["means"]), np.array(table["deviations"])),
-            label_scale and Scales(*np.array(label_scale)[:, None]),
+            label=table["label"],
+            shape=tuple(table["shape"]),
+            columns=columns,
+            classes=classes,
+            scales=scales,
+            label_scale=label_scale,
         )
 
     @property
@@ -80,7 +105,8 @@ class Encoding:
         if sorted(name.lower() for name in names) == ["false", "true"]:
             return np.array([name.lower() == "true" for name in names])
         with suppress(ValueError, OverflowError):
-            if ((numbers := names.astype(np.int64)).astype(np.str_) == names).all():
+            numbers = names.astype(np.int64)
+            if (numbers.astype(np.str_) == names).all():  # a name such as "007" stays text
                 return numbers
         return names
 
@@ -107,15 +133,20 @@ class Encoding:
         problem = "--ledger cannot use LIBSVM files, where one sample can change the feature count"
         check_data(not samples.omits_zeros, source, problem, "conflict")
         features = self.arranged_features(source, samples)
-        if samples.labels.ndim > 1 or (self._keeps(samples.labels) and samples.is_empty is None):
-            samples = self.arranged(source, samples)  # depends only on shapes and dtypes
+
+        are_labels_unparsed = self._keeps_raw(samples.labels) and samples.is_empty is None
+        if samples.labels.ndim > 1 or are_labels_unparsed:
+            # Here, errors depend only on shapes and dtypes, which are public.
+            samples = self.arranged(source, samples)
             return replace(samples, is_empty=np.zeros(len(features), bool))
+
         if self.classes is None:
-            texts = map(str, samples.labels.tolist())
+            texts = (str(label) for label in samples.labels.tolist())
             labels = np.array([float(text) if is_number(text) else np.nan for text in texts])
+            is_empty = ~np.isfinite(labels)
         else:
             labels = self.class_indices(samples.labels)
-        is_empty = labels < 0 if self.classes else ~np.isfinite(labels)
+            is_empty = labels < 0
         if samples.is_empty is not None:
             is_empty |= samples.is_empty
         labels = np.where(is_empty, 0, labels)
@@ -129,82 +160,125 @@ class Encoding:
         return np.asarray(outputs[:, 0] * deviation + mean)
 
     def arranged_features(self, source: str, samples: Samples) -> Array:
-        """The features in the model's column order."""
-        features = samples.features
-        found = samples.columns
-        expected = self.columns
-        if expected is None or found is None:
-            # Matching by position could silently mix up the columns of two files.
-            problem = "the columns have names, so they must be listed in [problem] columns"
-            check_data(found is None, source, problem, "mismatch")
-            if samples.omits_zeros and len(self.shape) == 1 and features.shape[1] < self.shape[0]:
-                features = np.pad(features, ((0, 0), (0, self.shape[0] - features.shape[1])))
-            problem = f"samples have shape {features.shape[1:]}, but the model expects {self.shape}"
-            check_data(features.shape[1:] == self.shape, source, problem, "mismatch")
-        elif found != expected:
-            faults = {
-                "missing columns": [name for name in expected if name not in found],
-                "unexpected columns": [name for name in found if name not in expected],
-            }
-            if texts := [f"{fault}: {listed(names)}" for fault, names in faults.items() if names]:
-                texts.append(f"the model expects {listed([*expected, self.label])}")
-                raise data_error(source, "; ".join(texts), "mismatch")
-            features = features[:, [found.index(name) for name in expected]]
+        """The features in the model's column order; raises ConfigError if they do not fit."""
+        if self.columns is None or samples.columns is None:
+            features = self._matched_by_position(source, samples)
+        elif samples.columns != self.columns:
+            positions = self._column_positions(source, samples.columns)
+            features = samples.features[:, positions]
+        else:
+            features = samples.features
         return np.ascontiguousarray(features)  # the memory layout affects floating-point rounding
 
     def arranged_labels(self, source: str, labels: Array) -> Array:
-        """Convert labels to class indices 0 … K−1, or to floats in a regression."""
-        if self._keeps(labels):
+        """Convert labels to class indices 0 … K−1, or to floats in a regression.
+
+        Raises:
+            ConfigError: A label is not a known class, or has the wrong type or shape.
+        """
+        if self._keeps_raw(labels):
             problem = "labels are booleans; convert them to integers or floats, or set classes"
             check_data(labels.dtype != bool, source, problem, "wrong-type")
-            return labels.astype(_WIDENED.get(labels.dtype.name, labels.dtype), copy=False)
+            dtype = _WIDENED.get(labels.dtype.name, labels.dtype)
+            return labels.astype(dtype, copy=False)
+
         problem = f"labels has shape {labels.shape}; expected one label per sample"
         fix = 'for several, use kind = "torch" with a custom loss, or comlad.join'
         check_data(labels.ndim == 1, source, f"{problem}; {fix}", "mismatch")
         if self.classes is None:
-            if labels.dtype.kind == "U":
-                first = int(np.argmin([is_number(label) for label in labels]))
-                problem = f"sample {first + 1} has the label {str(labels[first])!r}"
-                raise data_error(source, f"{problem}, but a regression needs numbers", "wrong-type")
-            return labels.astype(np.float64)
-        if (indices := self.class_indices(labels)).min() < 0:
-            name = _name(labels[indices.argmin()].item())
-            every = listed([f'"{each}"' for each in (*self.classes, name)])
-            problem = f"sample {indices.argmin() + 1} has the unknown label {name!r}"
-            fix = f"to allow it, set [problem] classes = [{every}]"
+            return _regression_targets(source, labels)
+
+        indices = self.class_indices(labels)
+        if indices.min() < 0:
+            first_unknown = indices.argmin()
+            unknown_name = _label_text(labels[first_unknown].item())
+            suggestion = listed([f'"{name}"' for name in (*self.classes, unknown_name)])
+            problem = f"sample {first_unknown + 1} has the unknown label {unknown_name!r}"
+            fix = f"to allow it, set [problem] classes = [{suggestion}]"
             raise data_error(source, f"{problem}; {fix}", "unknown-name")
         return indices
 
     def class_indices(self, labels: Array) -> Array:
-        """The index of each label's class, or −1 if the label is unknown."""
-        exact = {name: index for index, name in enumerate(self.classes or ())}
-        by_value = {normalized_label(name): index for name, index in exact.items()}
-        found, inverse = np.unique(labels, return_inverse=True)
-        names = map(_name, found.tolist())
-        indices = [exact.get(name, by_value.get(normalized_label(name), -1)) for name in names]
+        """The index of each label's class, or −1 if the label is unknown.
+
+        An exact match takes precedence over a match after `normalized_label`.
+        """
+        by_name = {name: index for index, name in enumerate(self.classes or ())}
+        by_normalized_name = {normalized_label(name): index for name, index in by_name.items()}
+
+        distinct_labels, inverse = np.unique(labels, return_inverse=True)
+        indices = []
+        for label in distinct_labels.tolist():
+            name = _label_text(label)
+            if name in by_name:
+                indices.append(by_name[name])
+            else:
+                indices.append(by_normalized_name.get(normalized_label(name), -1))
         return np.array(indices, np.int64)[inverse]
 
-    def _keeps(self, labels: Array) -> bool:
+    def _matched_by_position(self, source: str, samples: Samples) -> Array:
+        """Check the shape of unnamed features, and restore zeros that their format omits."""
+        # Ignoring the names could silently mix up the columns of two files.
+        problem = "the columns have names, so they must be listed in [problem] columns"
+        check_data(samples.columns is None, source, problem, "mismatch")
+
+        features = samples.features
+        if samples.omits_zeros and len(self.shape) == 1:
+            omitted = self.shape[0] - features.shape[1]
+            if omitted > 0:
+                features = np.pad(features, ((0, 0), (0, omitted)))
+        problem = f"samples have shape {features.shape[1:]}, but the model expects {self.shape}"
+        check_data(features.shape[1:] == self.shape, source, problem, "mismatch")
+        return features
+
+    def _column_positions(self, source: str, names: tuple[str, ...]) -> list[int]:
+        """The position in `names` of each of the model's columns."""
+        expected = self.columns or ()
+        faults = []
+        if missing := [name for name in expected if name not in names]:
+            faults.append(f"missing columns: {listed(missing)}")
+        if unexpected := [name for name in names if name not in expected]:
+            faults.append(f"unexpected columns: {listed(unexpected)}")
+        if faults:
+            faults.append(f"the model expects {listed([*expected, self.label])}")
+            raise data_error(source, "; ".join(faults), "mismatch")
+        return [names.index(name) for name in expected]
+
+    def _keeps_raw(self, labels: Array) -> bool:
         return self.raw_labels and self.classes is None and labels.dtype.kind != "U"
 
 
 def class_names(source: str, labels: Array) -> tuple[str, ...]:
-    """The distinct labels as text, in ascending order."""
-    found = np.unique(labels)
-    if found.dtype.kind == "f" and (fractions := found[found % 1 != 0]).size:
-        problem = f"the label {fractions[0]:g} is neither an integer nor a class name"
-        raise data_error(source, f"{problem}; {REGRESSION_HINT}", "wrong-type")
-    return tuple(map(_name, found.tolist()))
+    """The distinct labels as text, in ascending order; raises ConfigError for a fraction."""
+    distinct_labels = np.unique(labels)
+    if distinct_labels.dtype.kind == "f":
+        fractions = distinct_labels[distinct_labels % 1 != 0]
+        if fractions.size:
+            problem = f"the label {fractions[0]:g} is neither an integer nor a class name"
+            raise data_error(source, f"{problem}; {REGRESSION_HINT}", "wrong-type")
+    return tuple(_label_text(label) for label in distinct_labels.tolist())
 
 
 def normalized_label(label: object) -> str:
     """Normalize a label, so that 1, 1.0 and "1" are equal, as are pandas' True and R's TRUE."""
-    try:
-        number = float(str(label))
-    except ValueError:
-        return str(label).title() if str(label).lower() in ("false", "true") else str(label)
-    return _name(number) if abs(number) < 2**53 and "_" not in str(label) else str(label)
+    text = str(label)
+    if text.lower() in ("false", "true"):
+        return text.title()
+    if is_number(text) and abs(float(text)) < MAX_EXACT_INTEGER:
+        return _label_text(float(text))
+    return text
 
 
-def _name(label: object) -> str:
-    return str(int(label)) if isinstance(label, float) and label % 1 == 0 else str(label)
+def _regression_targets(source: str, labels: Array) -> Array:
+    if labels.dtype.kind == "U":
+        first_text = int(np.argmin([is_number(label) for label in labels]))
+        problem = f"sample {first_text + 1} has the label {str(labels[first_text])!r}"
+        raise data_error(source, f"{problem}, but a regression needs numbers", "wrong-type")
+    return labels.astype(np.float64)
+
+
+def _label_text(label: object) -> str:
+    """Format a label; a whole number has no decimal point."""
+    if isinstance(label, float) and label % 1 == 0:
+        return str(int(label))
+    return str(label)

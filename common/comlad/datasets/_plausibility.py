@@ -8,8 +8,9 @@ from comlad.datasets._encoding import REGRESSION_HINT, Encoding
 from comlad.datasets._samples import Array, Samples, names_where
 from comlad.errors import listed
 
-# The distance from the mean, in standard deviations, at which a value or an average is suspicious.
+# A single value is suspicious at this distance from the mean, in standard deviations.
 FAR = 20
+# The same limit for the average of many values.
 _FAR_ON_AVERAGE = 4
 # With fewer rows, any pattern could be a coincidence.
 _MIN_ROWS = 20
@@ -25,16 +26,20 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     values = samples.features
     if names is None or len(values) < _MIN_ROWS:
         return []
+
     warnings = []
     steps = np.diff(values, axis=0)
     is_sorted = np.asarray((steps > 0).all(axis=0) | (steps < 0).all(axis=0))
-    is_sorted[is_sorted] = (values[:, is_sorted] % 1 == 0).all(axis=0)
-    if ids := names_where(names, is_sorted):
+    is_id = np.zeros_like(is_sorted)
+    is_id[is_sorted] = (values[:, is_sorted] % 1 == 0).all(axis=0)
+    if ids := names_where(names, is_id):
         warnings.append(
             f"{ids}: the values are sorted, distinct integers; remove id columns, because they can "
             "leak the label"
         )
-    if encoding.classes is None and not encoding.raw_labels:
+
+    is_regression = encoding.classes is None and not encoding.raw_labels
+    if is_regression:
         names = (*names, encoding.label)
         values = np.column_stack([values, samples.labels])
     low, high = np.quantile(values, [0.1, 0.9], axis=0, method="nearest")
@@ -60,7 +65,7 @@ def far_columns(encoding: Encoding, features: Array) -> str:
 
 
 def regression_hint(classes: tuple[str, ...]) -> str:
-    """The advice to use a regression if the class labels look like its targets, or nothing."""
+    """Suggest a regression if the classes look like its targets; otherwise return ""."""
     are_integers = all(name.lstrip("-").isdecimal() for name in classes)
     return REGRESSION_HINT if are_integers and len(classes) > _MANY_CLASSES else ""
 
@@ -70,13 +75,19 @@ def class_warnings(encoding: Encoding) -> tuple[str, ...]:
     classes = encoding.classes or ()
     spellings = defaultdict(list)
     for name in classes:
-        spellings[" ".join(name.casefold().split())].append(repr(name))
-    warnings = [
-        f"the labels {listed(names)} differ only in case or spacing, but are separate classes"
-        for names in spellings.values()
-        if len(names) > 1
-    ]
-    if len(encoding.shape) == 1 and (hint := regression_hint(classes)):
+        canonical = " ".join(name.casefold().split())
+        spellings[canonical].append(repr(name))
+
+    warnings = []
+    for names in spellings.values():
+        if len(names) > 1:
+            warnings.append(
+                f"the labels {listed(names)} differ only in case or spacing, but are separate "
+                "classes"
+            )
+
+    hint = regression_hint(classes)
+    if hint and len(encoding.shape) == 1:
         warnings.append(
             f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
             f"treated as a class; {hint}; otherwise set classes to confirm"

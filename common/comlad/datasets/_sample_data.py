@@ -114,12 +114,16 @@ class SampleData(Validated):
             self._check_device_keys()
             self._check_scales()
             return
-        for key, default in (("label", "label"), ("owner", None)):
-            if getattr(self, key) != default and not is_table_file(self.data):
-                raise _conflict(key, "can only be set if data is a CSV, TSV or Parquet file")
+
+        if not is_table_file(self.data):
+            reason = "can only be set if data is a CSV, TSV or Parquet file"
+            if self.label != "label":
+                raise _conflict("label", reason)
+            self._forbid(("owner",), reason)
         self._forbid(self.DEVICE_KEYS, 'can only be set with data = "devices"')
 
     def _forbid(self, keys: tuple[str, ...], reason: str) -> None:
+        """Raise ConfigError if any of these keys is set."""
         for key in keys:
             if getattr(self, key) is not None:
                 raise _conflict(key, reason)
@@ -129,11 +133,17 @@ class SampleData(Validated):
         weights = self.class_weights
         if self.is_regression():
             self._forbid(("classes", "class_weights"), "cannot be set in a regression")
+
         if classes is not None:
-            count = classes if isinstance(classes, int) else len({*map(normalized_label, classes)})
-            distinct = isinstance(classes, int) or count == len(classes)
+            if isinstance(classes, int):
+                count = classes
+                are_distinct = True
+            else:
+                count = len({normalized_label(label) for label in classes})
+                are_distinct = count == len(classes)
             requirement = "must be a list of two or more distinct labels, or their number"
-            require(distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
+            require(are_distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
+
         if isinstance(weights, tuple):
             valid = all(0 < weight < np.inf for weight in weights)
             require(valid, "class_weights", weights, "must be positive numbers")
@@ -143,24 +153,35 @@ class SampleData(Validated):
         self._forbid(("owner", "split", "split_among", "sizes"), reason)
         if self.weights == "scaled":
             raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
+        if self.test is None:
+            self._check_data_is_described()
+
         columns = self.columns
-        shape = self.shape
-        needed = {
-            "problem.classes": self.classes is None and not self.accepts_real_labels(),
-            "problem.columns (or problem.shape)": not (columns or shape),
-            "numeric problem.class_weights": self.class_weights == "balanced",
-        }
-        if self.test is None and (missing := " and ".join(filter(needed.get, needed))):
-            fact = "class counts" if missing.startswith("numeric") else "shape"
-            problem = f'with data = "devices", the server needs the data\'s {fact}'
-            message = f"{problem}; set problem.test, or set {missing}"
-            raise ConfigError(message, key="test", code="missing")
         if columns is not None:
             self._forbid(("shape",), "cannot be combined with columns")
-            distinct = len({*columns, self.label}) == len(columns) + 1 > 1
-            require(distinct, "columns", columns, "must be distinct names, excluding the label")
-        valid = shape is None or min(shape, default=0) > 0
-        require(valid, "shape", shape, "must be positive integers")
+            are_distinct = len(set(columns)) == len(columns)
+            valid = len(columns) > 0 and are_distinct and self.label not in columns
+            require(valid, "columns", columns, "must be distinct names, excluding the label")
+        if self.shape is not None:
+            require(
+                min(self.shape, default=0) > 0, "shape", self.shape, "must be positive integers"
+            )
+
+    def _check_data_is_described(self) -> None:
+        """Require the settings that a server without a test set cannot infer."""
+        missing = []
+        if self.classes is None and not self.accepts_real_labels():
+            missing.append("problem.classes")
+        if not self.columns and not self.shape:
+            missing.append("problem.columns (or problem.shape)")
+        needed_fact = "shape" if missing else "class counts"
+        if self.class_weights == "balanced":
+            missing.append("numeric problem.class_weights")
+
+        if missing:
+            problem = f'with data = "devices", the server needs the data\'s {needed_fact}'
+            message = f"{problem}; set problem.test, or set {' and '.join(missing)}"
+            raise ConfigError(message, key="test", code="missing")
 
     def _check_scales(self) -> None:
         means = self.means or ()
@@ -170,10 +191,13 @@ class SampleData(Validated):
         if len(means) != len(deviations) or len(means) not in (0, count):
             message = f"means and deviations must both have {count} entries, one per feature"
             raise ConfigError(message, key="deviations", code="mismatch")
+
         require(bool(np.isfinite(means).all()), "means", means, "must be finite")
         valid = all(0 <= deviation < np.inf for deviation in deviations)
         require(valid, "deviations", deviations, "must be finite and at least 0")
-        if (scale := self.label_scale) is not None:
+
+        scale = self.label_scale
+        if scale is not None:
             if not self.is_regression():
                 raise _conflict("label_scale", "can only be set in a regression")
             valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
@@ -181,13 +205,18 @@ class SampleData(Validated):
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
-        return (len(self.columns),) if self.columns else self.shape or ()
+        """The shape of one sample according to `columns` or `shape`; empty if neither is set."""
+        if self.columns:
+            return (len(self.columns),)
+        return self.shape or ()
 
     @property
     def class_labels(self) -> tuple[str, ...] | None:
         """The labels given by the key `classes`, as text."""
-        classes = range(self.classes) if isinstance(self.classes, int) else self.classes
-        return None if classes is None else tuple(map(str, classes))
+        if self.classes is None:
+            return None
+        labels = range(self.classes) if isinstance(self.classes, int) else self.classes
+        return tuple(str(label) for label in labels)
 
     @property
     def held_out_fraction(self) -> float:
@@ -198,56 +227,94 @@ class SampleData(Validated):
         """True if only honest devices get a share of the data, provided that tasks are fixed."""
         if self.split_among is not None:
             return self.split_among == "honest"
-        is_by_owner = self.split == "owner" if self.split else self.owner is not None
+        defaults_to_owner = self.split is None and self.owner is not None
+        is_by_owner = self.split == "owner" or defaults_to_owner
         return self.data != DEVICES and not is_by_owner and self.sizes is None
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        data = self.data if self.data in (DEVICES, *NAMED) else str(directory / self.data)
-        test = str(directory / self.test) if self.test and self.test not in NAMED else self.test
+        """Interpret relative paths in `data` and `test` as relative to this directory."""
+        data = self.data
+        if data != DEVICES and data not in NAMED:
+            data = str(directory / data)
+        test = self.test
+        if test and test not in NAMED:
+            test = str(directory / test)
         return replace(self, data=data, test=test)
 
     def load(self, subsets: int, seed: int) -> Data:
+        """Read the samples, split them into N = `subsets` subsets, and encode them.
+
+        Only the training samples determine the scales for standardization.
+
+        Raises:
+            ConfigError: The data cannot be read, or cannot be split as configured.
+        """
         samples = self.read(subsets)
-        if self.test is not None:  # of a language model
+        if self.test is not None:  # only a language model allows `test` with the server's data
             with reading_test_set():
                 test = self.read_source(self.test)
             samples = replace(samples, test=(test.features, test.labels))
-        labels = np.append(samples.labels, samples.test[1]) if samples.test else samples.labels
-        classes = self.class_labels or self.classes_of(self.data, labels)
-        shape = samples.features.shape[1:]
-        is_raw = self.has_raw_labels()
-        encoding = Encoding(self.label, shape, samples.columns, classes, raw_labels=is_raw)
+
+        encoding = self._unscaled_encoding(samples)
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
         if self.standardizes(encoding.shape):
             encoding = replace(encoding, scales=Scales.of(data.train["features"]))
         if self.standardizes_labels():
             encoding = replace(encoding, label_scale=Scales.of(data.train["labels"]))
-        train = self.encoded(encoding, data.train["features"], data.train["labels"])
+
+        encoded_train = self.encoded(encoding, data.train["features"], data.train["labels"])
         held_out = self.encoded(encoding, data.held_out["features"], data.held_out["labels"])
-        train = {**data.train, **train, **self.class_arrays(encoding)}
+        train = {**data.train, **encoded_train, **self.class_arrays(encoding)}
         sizes = train["sizes"].astype(np.intp)
         if self.weights != "scaled":
             train["scales"] = 1 / sizes
-        if classes and self.class_weights == "balanced":
-            # If all subsets count equally, the samples of a small subset count more.
-            shares = np.repeat(1 / sizes, sizes) if self.weights in (None, "equal") else None
-            counts = np.bincount(data.train["labels"].astype(np.intp), shares, len(classes))
+        if encoding.classes and self.class_weights == "balanced":
+            counts = self._class_counts(data.train["labels"], sizes, len(encoding.classes))
             train["class_weights"] = balanced_weights(counts)
-        warnings = () if self.classes else class_warnings(encoding)
-        warnings += tuple(column_warnings(encoding, samples))
-        return Data(train, held_out, encoding=encoding, warnings=warnings)
+
+        warnings: list[str] = []
+        if not self.classes:
+            warnings.extend(class_warnings(encoding))
+        warnings.extend(column_warnings(encoding, samples))
+        return Data(train, held_out, encoding=encoding, warnings=tuple(warnings))
+
+    def _unscaled_encoding(self, samples: Samples) -> Encoding:
+        """The shape, columns and classes of the samples, including their test set."""
+        labels = samples.labels
+        if samples.test:
+            labels = np.append(labels, samples.test_set().labels)
+        return Encoding(
+            label=self.label,
+            shape=samples.features.shape[1:],
+            columns=samples.columns,
+            classes=self.class_labels or self.classes_of(self.data, labels),
+            raw_labels=self.has_raw_labels(),
+        )
+
+    def _class_counts(self, labels: Array, sizes: Array, classes: int) -> Array:
+        """Count the samples of each class, weighted as they are in training."""
+        sample_weights = None
+        if self.weights in (None, "equal"):
+            # If all subsets count equally, the samples of a small subset count more.
+            sample_weights = np.repeat(1 / sizes, sizes)
+        return np.bincount(labels.astype(np.intp), weights=sample_weights, minlength=classes)
 
     def encoded(self, encoding: Encoding, features: Array, labels: Array) -> Arrays:
         """Convert arranged samples to the arrays that the objective uses."""
-        features = encoding.scales.standardized(features) if encoding.scales else features
-        labels = encoding.label_scale.standardized(labels) if encoding.label_scale else labels
+        if encoding.scales:
+            features = encoding.scales.standardized(features)
+        if encoding.label_scale:
+            labels = encoding.label_scale.standardized(labels)
         return self.preprocessed({"features": features, "labels": labels})
 
     def class_arrays(self, encoding: Encoding) -> Arrays:
         """The training arrays `classes` and `class_weights`, if they apply."""
         if encoding.classes is None:
-            return {"classes": np.zeros(1, np.int64)} if self.has_raw_labels() else {}
+            if self.has_raw_labels():
+                return {"classes": np.zeros(1, np.int64)}  # even integer labels are not classes
+            return {}
+
         count = len(encoding.classes)
         weights = self.class_weights
         arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
@@ -260,7 +327,9 @@ class SampleData(Validated):
     def classes_of(self, source: str, labels: Array) -> tuple[str, ...] | None:
         """The sorted classes that occur in a source; None if its labels are not classes."""
         is_raw = self.has_raw_labels() and labels.dtype.kind != "U"
-        return None if is_raw or self.is_regression() else class_names(source, labels)
+        if is_raw or self.is_regression():
+            return None
+        return class_names(source, labels)
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
         """Apply problem-specific preprocessing to `features` and `labels`."""
@@ -268,7 +337,9 @@ class SampleData(Validated):
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
         """Return True if samples of this shape are standardized; by default, images are not."""
-        return len(shape) == 1 if self.standardize is None else bool(self.standardize)
+        if self.standardize is None:
+            return len(shape) == 1
+        return bool(self.standardize)
 
     def standardizes_labels(self) -> bool:
         return self.is_regression() and self.standardize is not False
@@ -277,6 +348,7 @@ class SampleData(Validated):
         return False
 
     def accepts_real_labels(self) -> bool:
+        """Return True if labels can be arbitrary numbers instead of classes."""
         return self.is_regression() or self.has_raw_labels()
 
     def has_raw_labels(self) -> bool:
@@ -293,47 +365,66 @@ class SampleData(Validated):
 
     def read_privately(self, source: str) -> Samples:
         """Read a device's source without errors that would leak its values to the server."""
-        if is_table_file(source) and type(self).read_source is SampleData.read_source:
+        has_default_reader = type(self).read_source is SampleData.read_source
+        if is_table_file(source) and has_default_reader:
             return read_private_table(source, self.label)
         return self.read_source(source)
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
         """One encoded placeholder sample, for a process that has no data."""
-        label = np.zeros(1, np.float64 if encoding.classes is None else np.int64)
-        if encoding.classes is None and self.has_raw_labels():
+        label: Array
+        if encoding.classes is not None:
+            label = np.zeros(1, np.int64)
+        elif self.has_raw_labels():
             label = np.zeros((1, 0))  # the shape and dtype are unknown
+        else:
+            label = np.zeros(1, np.float64)
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
+        """Split arranged samples into subsets and a held-out set, without scaling them."""
         if samples.test:
             self._forbid(("held_out",), "cannot be set, because the data includes a test set")
-        # Tables default to IID, because their classes are often too imbalanced for a label split.
-        are_image_classes = samples.features.ndim > 2 and samples.labels.ndim == 1
-        are_image_classes &= self.classes is not None or not self.accepts_real_labels()
-        default: SplitKind = "label" if are_image_classes else "iid"
-        rng = run_generator(seed if self.data_seed is None else self.data_seed, RandomStream.DATA)
+
+        data_seed = seed if self.data_seed is None else self.data_seed
         return split_samples(
             samples,
             subsets,
-            rng,
-            split=self.split or (default if self.owner is None else "owner"),
+            run_generator(data_seed, RandomStream.DATA),
+            split=self.split or self._default_split(samples),
             alpha=self.alpha,
             similarity=self.similarity,
             held_out=self.held_out_fraction,
             sizes=self.sizes,
         )
 
+    def _default_split(self, samples: Samples) -> SplitKind:
+        if self.owner is not None:
+            return "owner"
+        are_images = samples.features.ndim > 2
+        has_one_label = samples.labels.ndim == 1
+        has_classes = self.classes is not None or not self.accepts_real_labels()
+        if are_images and has_one_label and has_classes:
+            return "label"
+        # Tables default to IID, because their classes are often too imbalanced for a label split.
+        return "iid"
+
 
 def is_on_devices(problem: object) -> TypeGuard[SampleData]:
+    """Return True if the problem has federated data: `data = "devices"`."""
     return isinstance(problem, SampleData) and problem.data == DEVICES
 
 
 def weights_by_samples(problem: object) -> bool:
+    """Return True if the aggregator weights each update by its device's number of samples."""
     return getattr(problem, "weights", None) == "samples"
 
 
 def states_samples_at_join(problem: object) -> bool:
-    """Return True if devices must state their sample counts in Ready; scripts do so later."""
+    """Return True if devices must state their sample counts when they join, in `Ready`.
+
+    A training script instead states its count with each update.
+    """
     return isinstance(problem, SampleData) and weights_by_samples(problem)
 
 

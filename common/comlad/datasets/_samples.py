@@ -36,27 +36,38 @@ class Samples:
     def checked(
         cls, source: str, features: Any, labels: Any, *, owners: Any = None, test: Any = None
     ) -> "Samples":
-        """Validate array-like objects and convert them to the types listed above."""
+        """Validate array-like objects and convert them to the types of the fields.
+
+        Args:
+            source: The name of the data source, for error messages.
+            features: An array or a DataFrame of shape (m, …).
+            labels: Numbers or strings, shape (m, …).
+            owners: The owner of each sample, shape (m,).
+            test: The features and the labels of a test set.
+
+        Raises:
+            ConfigError: A value is missing or not finite, or the shapes or types do not fit.
+        """
         columns = _column_names(features)
-        features, labels = _checked_pair(source, features, labels, "")
+        features, labels = _checked_pair(source, features, labels)
         if owners is not None:
             owners = np.asarray(owners)
             problem = f"owners has shape {owners.shape}, but labels has shape {labels.shape}"
             check_data(owners.shape == labels.shape[:1], source, problem, "mismatch")
+
         if test is not None:
-            agree = columns in (None, _column_names(test[0]) or columns)
-            problem = "test_features must have the same columns as features, in the same order"
-            check_data(agree, source, problem, "mismatch")
-            test = _checked_pair(source, test[0], test[1], "test_")
-            found, expected = (f"{x.dtype} {x.shape[1:]}" for x in (test[0], features))
-            problem = f"test samples are {found}, but training samples are {expected}"
-            check_data(found == expected, source, problem, "mismatch")
-            problem = f"test_labels has shape {test[1].shape}, but labels has shape {labels.shape}"
-            check_data(test[1].shape[1:] == labels.shape[1:], source, problem, "mismatch")
-        return cls(features, labels, owners, test, columns)
+            test_features, test_labels = test
+            test_columns = _column_names(test_features)
+            if columns is not None and test_columns is not None:
+                problem = "test_features must have the same columns as features, in the same order"
+                check_data(test_columns == columns, source, problem, "mismatch")
+            test = _checked_pair(source, test_features, test_labels, prefix="test_")
+            _check_test_set(source, train=(features, labels), test=test)
+        return cls(features, labels, owners=owners, test=test, columns=columns)
 
     @classmethod
     def unlabelled(cls, source: str, features: Array) -> "Samples":
+        """Validate samples that have no labels, as for a prediction."""
         samples = cls.checked(source, features, np.zeros(features.shape[:1]))
         return replace(samples, has_labels=False)
 
@@ -64,14 +75,17 @@ class Samples:
         """The source's test set, or all samples if it has none."""
         if self.test is None:
             return self
-        return replace(self, features=self.test[0], labels=self.test[1], owners=None, test=None)
+        features, labels = self.test
+        return replace(self, features=features, labels=labels, owners=None, test=None)
 
 
 def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
+    """An error in a data source, attributed to the key `data`."""
     return ConfigError(f"{source}: {problem}", key="data", code=code)
 
 
 def check_data(valid: bool, source: str, problem: str, code: ErrorCode = "invalid-value") -> None:
+    """Raise a `data_error` unless `valid` is true."""
     if not valid:
         raise data_error(source, problem, code)
 
@@ -113,8 +127,10 @@ def is_number(text: str) -> bool:
 def _column_names(features: Any) -> tuple[str, ...] | None:
     """The column names of a DataFrame, if they are distinct strings."""
     names = tuple(getattr(features, "columns", ()))
-    are_names = all(isinstance(name, str) for name in names) and len({*names}) == len(names)
-    return names if names and are_names else None
+    are_strings = all(isinstance(name, str) for name in names)
+    if names and are_strings and len(set(names)) == len(names):
+        return names
+    return None
 
 
 def _typed(values: Any) -> Array:
@@ -130,32 +146,62 @@ def _typed(values: Any) -> Array:
     return array
 
 
-def _checked_pair(source: str, features: Any, labels: Any, prefix: str) -> tuple[Array, Array]:
-    x = f"{prefix}features"
-    y = f"{prefix}labels"
-    problem = f"{x} is a sparse matrix; convert it with .toarray()"
+def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> tuple[Array, Array]:
+    """Validate and convert features and labels; `prefix` precedes their names in messages."""
+    features_name = f"{prefix}features"
+    labels_name = f"{prefix}labels"
+    both_names = f"{features_name} and {labels_name}"
+    problem = f"{features_name} is a sparse matrix; convert it with .toarray()"
     check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
-    with as_data_error(source, f"{x} and {y} cannot be converted to numpy arrays", "wrong-type"):
+    with as_data_error(source, f"{both_names} cannot be converted to numpy arrays", "wrong-type"):
         features = _typed(features)
         labels = _typed(labels)
-    check_data(features.dtype.kind in "biuf", source, f"{x} must be numbers", "wrong-type")
-    if not (finite := np.isfinite(features)).all():
-        first = np.argwhere(~finite)[0].tolist()
-        problem = f"{x}{first} is {features[*first]}; features must be finite"
-        raise data_error(source, problem, "not-finite")
-    kind = labels.dtype.kind
-    check_data(kind in "biufU", source, f"{y} must be numbers or strings", "wrong-type")
-    is_finite = kind != "f" or np.isfinite(labels).all()
-    check_data(is_finite, source, f"{y} must be finite", "not-finite")
-    is_empty = 0 in features.shape[1:] + labels.shape[1:]
-    if features.ndim < 2 or labels.shape[:1] != features.shape[:1] or is_empty:
-        problem = f"{x} and {y} have shapes {features.shape} and {labels.shape}"
+
+    _check_feature_values(source, features_name, features)
+    _check_label_values(source, labels_name, labels)
+    has_empty_axis = 0 in features.shape[1:] or 0 in labels.shape[1:]
+    if features.ndim < 2 or labels.shape[:1] != features.shape[:1] or has_empty_axis:
+        problem = f"{both_names} have shapes {features.shape} and {labels.shape}"
         raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")
-    check_data(len(labels) > 0, source, f"{x} contains no samples", "missing")
-    if kind == "U":
+    check_data(len(labels) > 0, source, f"{features_name} contains no samples", "missing")
+
+    if labels.dtype.kind == "U":
         labels = np.char.strip(labels)
-        if (is_missing := np.isin(labels, list(MISSING_VALUES))).any():
-            raise data_error(source, f"{y}[{is_missing.argmax()}] is a missing value", "missing")
+        is_missing = np.isin(labels, list(MISSING_VALUES))
+        if is_missing.any():
+            problem = f"{labels_name}[{is_missing.argmax()}] is a missing value"
+            raise data_error(source, problem, "missing")
+
     are_pixels = features.dtype == np.uint8 and features.ndim > 2
-    keeps_type = are_pixels or features.dtype in (np.float32, np.float64)
-    return features if keeps_type else features.astype(np.float64), labels
+    if not are_pixels and features.dtype not in (np.float32, np.float64):
+        features = features.astype(np.float64)
+    return features, labels
+
+
+def _check_feature_values(source: str, name: str, features: Array) -> None:
+    check_data(features.dtype.kind in "biuf", source, f"{name} must be numbers", "wrong-type")
+    is_finite = np.isfinite(features)
+    if not is_finite.all():
+        position = np.argwhere(~is_finite)[0].tolist()
+        problem = f"{name}{position} is {features[tuple(position)]}; features must be finite"
+        raise data_error(source, problem, "not-finite")
+
+
+def _check_label_values(source: str, name: str, labels: Array) -> None:
+    kind = labels.dtype.kind
+    check_data(kind in "biufU", source, f"{name} must be numbers or strings", "wrong-type")
+    if kind == "f" and not np.isfinite(labels).all():
+        raise data_error(source, f"{name} must be finite", "not-finite")
+
+
+def _check_test_set(source: str, train: tuple[Array, Array], test: tuple[Array, Array]) -> None:
+    """Require test samples to have the same dtype and shapes as training samples."""
+    features, labels = train
+    test_features, test_labels = test
+    train_type = f"{features.dtype} {features.shape[1:]}"
+    test_type = f"{test_features.dtype} {test_features.shape[1:]}"
+    problem = f"test samples are {test_type}, but training samples are {train_type}"
+    check_data(test_type == train_type, source, problem, "mismatch")
+
+    problem = f"test_labels has shape {test_labels.shape}, but labels has shape {labels.shape}"
+    check_data(test_labels.shape[1:] == labels.shape[1:], source, problem, "mismatch")

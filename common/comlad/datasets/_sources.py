@@ -35,66 +35,82 @@ def read_samples(source: str, label: str = "label", owner: str | None = None) ->
     """
     problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
     check_data(DEVICE_ID not in source, source, problem)
+
     if source in PACKAGED:
         return _read_packaged(source)
     if source == "fashion-mnist":
-        fix = "install the Debian package dataset-fashion-mnist, or set data to your own copy"
-        problem = f"{_FASHION_MNIST} does not exist; {fix}"
-        check_data(_FASHION_MNIST.is_dir(), source, problem, "not-installed")
-        return read_idx_directory(str(_FASHION_MNIST))
+        return _read_fashion_mnist(source)
     if is_reference(source):
-        result = call_function(source)
-        if not isinstance(result, tuple | list) or len(result) not in (2, 4):
-            expected = "(features, labels) or (features, labels, test_features, test_labels)"
-            raise data_error(source, f"the function must return {expected}", "wrong-type")
-        return Samples.checked(source, *result[:2], test=result[2:] or None)
+        return _read_function(source)
+    return _read_path(source, label, owner)
+
+
+def _read_path(source: str, label: str, owner: str | None) -> Samples:
     path = Path(source)
     if path.is_dir() or idx_files(path):
         return read_idx_directory(source)
     if not path.is_file():
-        check_data(not path.suffix, source, "the file does not exist", "unreadable")
-        fix = f"give a path or one of {', '.join(sorted(NAMED))}"
-        hint = "".join(f" (did you mean {x!r}?)" for x in get_close_matches(path.name, NAMED, n=1))
-        raise data_error(source, f"no such file or dataset{hint}; {fix}", "unknown-name")
+        raise _not_found_error(source)
     if path.suffix == ".npz":
         return read_npz(source)
-    return read_table(source, label, owner) if is_table_file(source) else read_libsvm(source)
+    if is_table_file(source):
+        return read_table(source, label, owner)
+    return read_libsvm(source)
 
 
-def read_new_samples(given: Any, label: str, columns: Sequence[str] | None) -> tuple[str, Samples]:
-    """Read a source, DataFrame or array for a prediction; return its name and its samples.
+def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tuple[str, Samples]:
+    """Read the samples for a prediction, which need no labels.
 
-    Labels are optional, and a test set takes precedence. `columns` are the model's features; None
-    if it was trained without column names.
+    Args:
+        data: A data source, a DataFrame or an array. If a source has a test set, only that is used.
+        label: The name of the label column in a table.
+        columns: The model's features; None if it was trained without column names.
+
+    Returns:
+        The name of the source for error messages, and its samples.
     """
-    if isinstance(given, str | PathLike):
-        source = load_references({"data": fspath(given)})["data"]
-        if Path(source).is_file() and is_table_file(source):
+    if isinstance(data, str | PathLike):
+        source = load_references({"data": fspath(data)})["data"]
+        is_file = Path(source).is_file()
+        if is_file and is_table_file(source):
             problem = "the model was trained without column names; use an .npz file"
             check_data(columns is not None, source, problem, "mismatch")
-            return source, read_table(source, label, None, columns)
-        if Path(source).is_file() and source.endswith(".npz"):
+            return source, read_table(source, label, owner=None, columns=columns)
+        if is_file and source.endswith(".npz"):
             return source, read_npz(source, needs_labels=False).test_set()
         return source, read_samples(source).test_set()
-    if columns is not None and hasattr(given, "columns"):
-        if hasattr(given, "iloc") and not {*columns} <= {*given.columns}:
-            given = given.rename(columns=lambda name: str(name).strip())  # as in a file
-        missing = [name for name in columns if name not in given.columns]
-        check_data(not missing, "samples", f"missing columns: {listed(missing)}", "missing")
-        table = given
-        given = np.asarray(given[list(columns)])
-        if label in table.columns:
-            with suppress(ConfigError):  # some labels are missing
-                return "samples", Samples.checked("samples", given, table[label])
-    return "samples", Samples.unlabelled("samples", np.asarray(given))
+
+    source = "samples"
+    if columns is not None and hasattr(data, "columns"):
+        return source, _read_data_frame(source, data, label, columns)
+    return source, Samples.unlabelled(source, np.asarray(data))
+
+
+def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]) -> Samples:
+    is_pandas = hasattr(table, "iloc")
+    if is_pandas and not set(columns) <= set(table.columns):
+        table = table.rename(columns=lambda name: str(name).strip())  # as in a file's header
+    missing = [name for name in columns if name not in table.columns]
+    check_data(not missing, source, f"missing columns: {listed(missing)}", "missing")
+
+    features = np.asarray(table[list(columns)])
+    if label in table.columns:
+        with suppress(ConfigError):  # if some labels are missing, ignore all of them
+            return Samples.checked(source, features, table[label])
+    return Samples.unlabelled(source, features)
 
 
 def source_files(source: str) -> list[Path]:
     """The files behind a source: none for a named dataset, the Python file for a function."""
     if source in NAMED:
         return []
-    path = Path(source.rpartition(":")[0] if is_reference(source) else source)
-    return [path] if path.is_file() else sorted(idx_files(path).values())
+    if is_reference(source):
+        source, _, _function = source.rpartition(":")
+
+    path = Path(source)
+    if path.is_file():
+        return [path]
+    return sorted(idx_files(path).values())
 
 
 def call_function(source: str) -> Any:
@@ -107,13 +123,43 @@ def call_function(source: str) -> Any:
         raise data_error(source, problem, "failed") from error
 
 
+def _read_function(source: str) -> Samples:
+    result = call_function(source)
+    if not isinstance(result, tuple | list) or len(result) not in (2, 4):
+        expected = "(features, labels) or (features, labels, test_features, test_labels)"
+        raise data_error(source, f"the function must return {expected}", "wrong-type")
+    features, labels, *test = result
+    return Samples.checked(source, features, labels, test=test or None)
+
+
+def _read_fashion_mnist(source: str) -> Samples:
+    fix = "install the Debian package dataset-fashion-mnist, or set data to your own copy"
+    problem = f"{_FASHION_MNIST} does not exist; {fix}"
+    check_data(_FASHION_MNIST.is_dir(), source, problem, "not-installed")
+    return read_idx_directory(str(_FASHION_MNIST))
+
+
+def _not_found_error(source: str) -> ConfigError:
+    path = Path(source)
+    if path.suffix:
+        return data_error(source, "the file does not exist", "unreadable")
+
+    matches = get_close_matches(path.name, NAMED, n=1)
+    hint = f" (did you mean {matches[0]!r}?)" if matches else ""
+    fix = f"give a path or one of {', '.join(sorted(NAMED))}"
+    return data_error(source, f"no such file or dataset{hint}; {fix}", "unknown-name")
+
+
 def _read_packaged(name: str) -> Samples:
-    if (package := find_spec("sklearn")) is None:
+    package = find_spec("sklearn")
+    if package is None:
         problem = "this dataset requires scikit-learn; run pip install scikit-learn"
         raise data_error(name, problem, "not-installed")
+
     features, labels, columns = _load(name, Path(package.origin or "").parent)
     if name == "digits":
-        return Samples.checked(name, features.reshape(-1, 8, 8) / 16, labels)
+        images = features.reshape(-1, 8, 8) / 16  # the pixel values are 0 to 16
+        return Samples.checked(name, images, labels)
     return replace(Samples.checked(name, features, labels), columns=columns)
 
 
@@ -121,15 +167,21 @@ def _read_packaged(name: str) -> Samples:
 def _load(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
     """The read-only features and labels of a dataset of scikit-learn, and its column names."""
     # Importing scikit-learn takes longer than the quickstart's whole training.
-    if name == "digits" and (file := package / "datasets/data/digits.csv.gz").is_file():
-        rows = np.loadtxt(file, delimiter=",")
+    digits_file = package / "datasets/data/digits.csv.gz"
+    if name == "digits" and digits_file.is_file():
+        rows = np.loadtxt(digits_file, delimiter=",")
         features = rows[:, :-1]
         labels = rows[:, -1].astype(np.int64)
         columns = []
     else:
-        loaded = getattr(import_module("sklearn.datasets"), f"load_{name.replace('-', '_')}")()
+        loader_name = "load_" + name.replace("-", "_")
+        loader = getattr(import_module("sklearn.datasets"), loader_name)
+        loaded = loader()
         features = loaded.data
         labels = loaded.target
         columns = loaded.feature_names
-    features.flags.writeable = labels.flags.writeable = False
-    return features, labels, tuple(map(str, columns))
+
+    # The cache hands the same arrays to every caller.
+    features.flags.writeable = False
+    labels.flags.writeable = False
+    return features, labels, tuple(str(column) for column in columns)

@@ -1,4 +1,7 @@
-"""Split samples into a held-out set and subsets; each `*_split` returns every sample's subset."""
+"""Split samples into a held-out set and subsets.
+
+Each `*_split` function returns the subset of every sample, as integers of shape (m,).
+"""
 
 from collections.abc import Sequence
 from typing import Literal
@@ -14,7 +17,7 @@ from comlad.errors import ConfigError
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
 _DIRICHLET_DRAWS = 100
-_RANGES = 10  # regression targets are binned into this many classes
+_BINS = 10  # regression targets are binned into this many classes
 
 
 def split_samples(
@@ -28,56 +31,95 @@ def split_samples(
     held_out: float,
     sizes: Sequence[int] | None,
 ) -> Data:
-    """Hold out samples unless there is a test set, and split the rest; see `SampleData`."""
+    """Hold out samples unless there is a test set, and split the rest into subsets.
+
+    `SampleData` documents the keyword arguments.
+
+    Raises:
+        ConfigError: A subset would be empty, or the settings do not fit the samples.
+    """
     labels = samples.labels
-    held_out = 0 if samples.test else held_out
+    if samples.test:
+        held_out = 0
     requirement = 'must be "iid" or "owner" if a sample has several labels'
     require(labels.ndim == 1 or split in ("iid", "owner"), "split", split, requirement)
+
     order = rng.permutation(len(labels))
-    test, train = np.split(order, [round(held_out * len(order))])
+    test_count = round(held_out * len(order))
+    test = order[:test_count]
+    train = order[test_count:]
     require(len(test) > 0 or held_out == 0, "held_out", held_out, "must select at least one sample")
     if subsets > len(train):
         message = f"{subsets} devices cannot share {len(train)} training samples; use fewer devices"
         raise ConfigError(message, key="data", code="conflict")
+
     if sizes is not None:
-        _check_sizes([*sizes], subsets, len(train), split)
+        _check_sizes(list(sizes), subsets=subsets, samples=len(train), split=split)
         train = train[: sum(sizes)]
-        if split == "dirichlet":
-            subset_of = sized_dirichlet_split(_as_classes(labels[train]), sizes, alpha, rng)
-        else:
-            at_random = {"label": 0.0, "iid": 1.0}.get(split, similarity)
-            counts = (at_random * np.array(sizes)).astype(np.intp)
-            shuffled, ordered = (np.arange(subsets).repeat(x) for x in (counts, sizes - counts))
-            first = labels.reshape(len(labels), -1)[train, 0]
-            subset_of = similarity_split(first, shuffled, ordered)
+        subset_of = _sized_split(
+            labels[train], sizes, rng, split=split, alpha=alpha, similarity=similarity
+        )
     elif split == "label":
         subset_of = label_split(labels[train], subsets)
     elif split == "dirichlet":
         subset_of = dirichlet_split(_as_classes(labels[train]), subsets, alpha, rng)
     elif split == "similarity":
-        count = int(similarity * len(train))
-        shuffled, ordered = (_even_split(x, subsets) for x in (count, len(train) - count))
+        random_count = int(similarity * len(train))
+        shuffled = _even_split(random_count, subsets)
+        ordered = _even_split(len(train) - random_count, subsets)
         subset_of = similarity_split(labels[train], shuffled, ordered)
     elif split == "owner":
         subset_of = owner_split(samples.owners, subsets)[train]
     else:
         subset_of = rng.permutation(_even_split(len(train), subsets))
+
     counts = np.bincount(subset_of, minlength=subsets)
     if counts.min() == 0:
         message = f'split = "{split}" leaves some of the {subsets} subsets without training samples'
         fix = "use fewer devices or hold out fewer samples"
         raise ConfigError(f"{message}; {fix}", key="split", code="conflict")
+
     train = train[np.argsort(subset_of, kind="stable")]
     arrays = {"features": samples.features[train], "labels": labels[train], "sizes": counts}
     test_features, test_labels = samples.test or (samples.features[test], labels[test])
-    return Data(arrays, {"features": test_features, "labels": test_labels})
+    return Data(arrays, held_out={"features": test_features, "labels": test_labels})
+
+
+def _sized_split(
+    labels: Array,
+    sizes: Sequence[int],
+    rng: Generator,
+    *,
+    split: SplitKind,
+    alpha: float,
+    similarity: float,
+) -> Array:
+    """Split samples that are in random order into subsets of the given sizes."""
+    if split == "dirichlet":
+        return sized_dirichlet_split(_as_classes(labels), sizes, alpha, rng)
+
+    # The other splits are the two extremes of the similarity split.
+    if split == "label":
+        similarity = 0.0
+    elif split == "iid":
+        similarity = 1.0
+    random_counts = (similarity * np.array(sizes)).astype(np.intp)
+    subsets = np.arange(len(sizes))
+    shuffled = subsets.repeat(random_counts)
+    ordered = subsets.repeat(sizes - random_counts)
+    first_labels = labels.reshape(len(labels), -1)[:, 0]  # a sample may have several
+    return similarity_split(first_labels, shuffled, ordered)
 
 
 def _as_classes(labels: Array) -> Array:
     """The labels, or their deciles if they are continuous."""
-    if labels.dtype.kind != "f" or len(np.unique(labels)) <= max(_RANGES, len(labels) / _RANGES):
+    if labels.dtype.kind != "f":
         return labels
-    return np.searchsorted(np.quantile(labels, np.arange(1, _RANGES) / _RANGES), labels)
+    max_classes = max(_BINS, len(labels) / _BINS)
+    if len(np.unique(labels)) <= max_classes:
+        return labels
+    boundaries = np.quantile(labels, np.arange(1, _BINS) / _BINS)
+    return np.searchsorted(boundaries, labels)
 
 
 def label_split(labels: Array, subsets: int) -> Array:
@@ -86,13 +128,18 @@ def label_split(labels: Array, subsets: int) -> Array:
     With as many subsets as classes, each subset is one class. With more, each class is divided
     evenly; with fewer, adjacent classes share a subset.
     """
-    classes, codes, counts = np.unique(labels, return_inverse=True, return_counts=True)
-    order = np.argsort(codes, kind="stable")
-    ranks = np.empty(len(labels), np.intp)
-    ranks[order] = np.arange(len(labels)) - np.repeat(np.cumsum(counts) - counts, counts)
-    sizes = counts[codes]
-    # Integer arithmetic, so that rounding cannot move a sample across a boundary.
-    return np.asarray((codes * sizes + ranks) * subsets // (len(classes) * sizes))
+    classes, class_of, counts = np.unique(labels, return_inverse=True, return_counts=True)
+    order = np.argsort(class_of, kind="stable")
+    class_starts = np.cumsum(counts) - counts
+    rank_in_class = np.empty(len(labels), np.intp)
+    rank_in_class[order] = np.arange(len(labels)) - np.repeat(class_starts, counts)
+
+    # A sample's position in [0, 1) is (class + rank / class size) / classes. Keep it as a fraction
+    # of integers, so that rounding cannot move a sample across a boundary.
+    class_size = counts[class_of]
+    numerators = class_of * class_size + rank_in_class
+    denominators = len(classes) * class_size
+    return np.asarray(numerators * subsets // denominators)
 
 
 def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -> Array:
@@ -101,9 +148,10 @@ def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -
         subset_of = np.empty(len(labels), np.intp)
         for label in np.unique(labels):
             members = rng.permutation(np.flatnonzero(labels == label))
-            shares = np.cumsum(rng.dirichlet(np.full(subsets, alpha)))[:-1]
+            proportions = rng.dirichlet(np.full(subsets, alpha))
+            boundaries = np.cumsum(proportions)[:-1]
             positions = np.arange(len(members)) / len(members)
-            subset_of[members] = shares.searchsorted(positions, "right")
+            subset_of[members] = boundaries.searchsorted(positions, side="right")
         if np.bincount(subset_of, minlength=subsets).min() > 0:
             return subset_of
     message = f"alpha = {alpha} left a subset empty in all {_DIRICHLET_DRAWS} attempts"
@@ -111,12 +159,18 @@ def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -
 
 
 def similarity_split(labels: Array, shuffled: Array, ordered: Array) -> Array:
-    """Assign the first samples to the subsets `shuffled`, and the rest to `ordered` in label order.
+    """Assign some samples at random, and the rest in label order.
 
-    The samples must be in random order (Karimireddy et al., ICML 2020, Section 7; ByzFL's
-    gamma_similarity_niid).
+    This is the split of Karimireddy et al. (ICML 2020, Section 7), which ByzFL calls
+    gamma_similarity_niid.
+
+    Args:
+        labels: The labels of all samples, which must be in random order.
+        shuffled: The subsets of the first `len(shuffled)` samples.
+        ordered: The subsets of the remaining samples, from the lowest label to the highest.
     """
-    ranks = np.argsort(labels[len(shuffled) :], kind="stable").argsort()
+    remaining_labels = labels[len(shuffled) :]
+    ranks = np.argsort(remaining_labels, kind="stable").argsort()
     return np.concatenate([shuffled, ordered[ranks]])
 
 
@@ -131,13 +185,15 @@ def sized_dirichlet_split(
 
     The smallest subset draws first, and the largest gets the remaining samples.
     """
-    classes, codes = np.unique(labels, return_inverse=True)
+    classes, class_of = np.unique(labels, return_inverse=True)
     subset_of = np.full(len(labels), -1, np.intp)
     for subset in np.argsort(sizes, kind="stable"):
-        left = np.flatnonzero(subset_of < 0)
+        unassigned = np.flatnonzero(subset_of < 0)
+        preferences = rng.dirichlet(np.full(len(classes), alpha))
         # Never zero, because the preferred classes may run out.
-        odds = rng.dirichlet(np.full(len(classes), alpha))[codes[left]] + 1e-12
-        subset_of[rng.choice(left, sizes[subset], replace=False, p=odds / odds.sum())] = subset
+        odds = preferences[class_of[unassigned]] + 1e-12
+        members = rng.choice(unassigned, sizes[subset], replace=False, p=odds / odds.sum())
+        subset_of[members] = subset
     return subset_of
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from comlad.config import require_packages
+from comlad.datasets._encoding import MAX_EXACT_INTEGER
 from comlad.datasets._samples import (
     MISSING_VALUES,
     Array,
@@ -19,6 +20,7 @@ from comlad.datasets._samples import (
     check_data,
     data_error,
     is_number,
+    names_where,
 )
 from comlad.errors import ConfigError, listed
 
@@ -46,16 +48,22 @@ def read_table(
     names = table.names
     features = table.features
     texts = table.texts
-    if not (finite := np.isfinite(features)).all():
-        i, j = np.argwhere(~finite)[0].tolist()
-        problem = f"{table.place(i)} has {features[i, j]} in column {names[j]!r}"
+    is_finite = np.isfinite(features)
+    if not is_finite.all():
+        row, column = np.argwhere(~is_finite)[0].tolist()
+        problem = f"{table.place(row)} has {features[row, column]} in column {names[column]!r}"
         raise data_error(source, f"{problem}; features must be finite", "not-finite")
-    if columns is not None and not MISSING_VALUES.isdisjoint(texts.get(label, [""])):
-        return replace(Samples.unlabelled(source, features), columns=names)
+
+    if columns is not None:
+        has_all_labels = label in texts and MISSING_VALUES.isdisjoint(texts[label])
+        if not has_all_labels:
+            return replace(Samples.unlabelled(source, features), columns=names)
+
     for name, values in texts.items():
         if not MISSING_VALUES.isdisjoint(values):  # otherwise "NA" would become a class
-            i = next(i for i, text in enumerate(values) if text in MISSING_VALUES)
-            raise table.missing_error(table.place(i), name)
+            row = next(i for i, text in enumerate(values) if text in MISSING_VALUES)
+            raise table.missing_error(table.place(row), name)
+
     owners = None if owner is None else _parse_labels(texts[owner])
     labels = _parse_labels(texts[label])
     return replace(Samples.checked(source, features, labels, owners=owners), columns=names)
@@ -72,10 +80,13 @@ def read_private_table(source: str, label: str) -> Samples:
     features = table.features
     labels = np.array(table.texts[label])
     is_invalid = ~np.isfinite(features)
+
     # The type of a column is public, and training on empty samples would waste the privacy budget.
-    if invalid := [names[i] for i in np.flatnonzero(is_invalid.mean(axis=0) > 0.5)]:
-        problem = f"most values of {listed(invalid)} are text or missing"
+    is_mostly_invalid = is_invalid.mean(axis=0) > 0.5
+    if is_mostly_invalid.any():
+        problem = f"most values of {names_where(names, is_mostly_invalid)} are text or missing"
         raise data_error(source, f"{problem}; {_ENCODE_CATEGORIES}", "wrong-type")
+
     features[is_invalid] = 0
     is_empty = is_invalid.any(axis=1) | np.isin(labels, list(MISSING_VALUES))
     return Samples(features, labels, columns=names, is_empty=is_empty)
@@ -83,9 +94,14 @@ def read_private_table(source: str, label: str) -> Samples:
 
 @dataclass
 class _Table:
-    """A file's `features` with their `names`, and its label and owner columns as `texts`.
+    """A table file, which the constructor reads.
 
     The arguments are those of `read_table`. If `is_lenient`, non-numeric features become NaN.
+
+    Attributes:
+        names: The names of the P feature columns.
+        features: The feature values, float64 of shape (m, P).
+        texts: The unparsed label and owner columns, by name.
     """
 
     source: str
@@ -96,52 +112,70 @@ class _Table:
 
     def __post_init__(self) -> None:
         self.texts: dict[str, list[str]] = {}
-        self._suffix = suffix = PurePath(self.source).suffix.lower()
-        encoding = "" if suffix == ".parquet" else " in UTF-8"
-        with as_data_error(self.source, f"cannot be read as a {suffix} file{encoding}"):
-            self.features = self._read_parquet() if suffix == ".parquet" else self._read_delimited()
+        self._suffix = PurePath(self.source).suffix.lower()
+        problem = f"cannot be read as a {self._suffix} file"
+        if self._suffix == ".parquet":
+            with as_data_error(self.source, problem):
+                self.features = self._read_parquet()
+        else:
+            with as_data_error(self.source, f"{problem} in UTF-8"):
+                self.features = self._read_delimited()
+
         check_data(len(self.features) > 0, self.source, "the table has no rows", "missing")
         for name, values in self.texts.items():
             if "\n" in "".join(values):
-                i = next(i for i, text in enumerate(values) if "\n" in text)
-                raise self._multiline_error(self.place(i), name)
+                row = next(i for i, text in enumerate(values) if "\n" in text)
+                raise self._multiline_error(self.place(row), name)
 
     def place(self, sample: int) -> str:
-        return f"row {sample + 1}" if self._suffix == ".parquet" else f"line {self._lines[sample]}"
+        """The location of a sample in the file, for error messages."""
+        if self._suffix == ".parquet":
+            return f"row {sample + 1}"
+        return f"line {self._lines[sample]}"
 
     def _read_delimited(self) -> Array:
-        delimiter, delimiters = _DELIMITERS[self._suffix]
-        self._lines = array("q")
-        features = array("d")
+        delimiter, delimiter_name = _DELIMITERS[self._suffix]
         with open(self.source, encoding="utf-8-sig", newline="") as file:
             # Without `strict`, an unclosed quote turns all remaining lines into one value.
             reader = csv.reader(file, delimiter=delimiter, strict=True)
             try:
                 header = [name.strip() for name in next(reader, [])]
-                problem = f"the first line must contain the column names, separated by {delimiters}"
                 is_header = len(header) > 1 or self.columns is not None
+                problem = (
+                    f"the first line must contain the column names, separated by {delimiter_name}"
+                )
                 check_data(is_header, self.source, problem, "unreadable")
-                self._select(header)
-                position = {name: i for i, name in enumerate(header)}
-                positions = [position[name] for name in self.names]
-                for row in filter(None, reader):
-                    place = f"line {reader.line_num}"
-                    if len(row) != len(header):
-                        problem = f"{place} has {len(row)} values for {len(header)} columns"
-                        if not self._lines and len(row) == len(header) + 1:
-                            problem += "; in R, call write.table with row.names = FALSE"
-                        raise data_error(self.source, problem, "unreadable")
-                    try:
-                        # float() would read the range 70_80 as 7080.
-                        features.extend([float(row[i].replace("_", "?")) for i in positions])
-                    except ValueError:
-                        features.extend([self._parse(row[i], place, header[i]) for i in positions])
-                    self._lines.append(reader.line_num)
-                    for name, values in self.texts.items():
-                        values.append(row[position[name]].strip())
+                self._select_columns(header)
+                return self._read_rows(reader, header)
             except csv.Error as error:
                 problem = f"line {reader.line_num} is malformed ({error}); check its quotes"
                 raise data_error(self.source, problem, "unreadable") from error
+
+    def _read_rows(self, reader: Any, header: list[str]) -> Array:
+        """Read the rest of a `csv.reader`; return the features, and fill `texts`."""
+        position_of = {name: i for i, name in enumerate(header)}
+        positions = [position_of[name] for name in self.names]
+        self._lines = array("q")  # the line number of each sample
+        features = array("d")
+        for row in reader:
+            if not row:
+                continue
+            place = f"line {reader.line_num}"
+            if len(row) != len(header):
+                problem = f"{place} has {len(row)} values for {len(header)} columns"
+                is_first_row = not self._lines
+                if is_first_row and len(row) == len(header) + 1:
+                    problem += "; in R, call write.table with row.names = FALSE"
+                raise data_error(self.source, problem, "unreadable")
+
+            try:
+                # The fast path. Break underscores, or float() would read the range 70_80 as 7080.
+                features.extend([float(row[i].replace("_", "?")) for i in positions])
+            except ValueError:
+                features.extend([self._parse(row[i], place, header[i]) for i in positions])
+            self._lines.append(reader.line_num)
+            for name, values in self.texts.items():
+                values.append(row[position_of[name]].strip())
         return np.frombuffer(features).reshape(len(self._lines), len(self.names))
 
     def _read_parquet(self) -> Array:
@@ -149,48 +183,63 @@ class _Table:
         require_packages(f"reading {self.source}", "pyarrow", key="data")
         from pyarrow import parquet, types
 
-        numeric = types.is_integer, types.is_float32, types.is_float64, types.is_boolean
+        type_tests = (types.is_integer, types.is_float32, types.is_float64, types.is_boolean)
         with parquet.ParquetFile(self.source) as file:
             # pandas stores the index of a shuffled or filtered table as an extra column.
-            index = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
-            self._select([name for name in file.schema_arrow.names if name not in index])
-            features = np.empty((rows := file.metadata.num_rows, len(self.names)))
+            pandas_metadata = file.schema_arrow.pandas_metadata or {}
+            index_columns = pandas_metadata.get("index_columns", ())
+            header = [name for name in file.schema_arrow.names if name not in index_columns]
+            self._select_columns(header)
+
+            rows = file.metadata.num_rows
+            features = np.empty((rows, len(self.names)))
             for j, name in enumerate(self.names):
                 column = file.read([name], use_threads=False)[name]
-                if rows and not column.null_count and any(f(column.type) for f in numeric):
+                is_numeric = any(has_type(column.type) for has_type in type_tests)
+                if is_numeric and rows > 0 and column.null_count == 0:
                     # Not to_numpy(), which imports pandas.
                     values = column.cast("float64", safe=False).combine_chunks()
-                    features[:, j] = np.frombuffer(values.buffers()[1], count=rows)
+                    _validity, data = values.buffers()
+                    features[:, j] = np.frombuffer(data, count=rows)
                 else:
-                    cells = enumerate(_as_text(column), 1)
+                    cells = enumerate(_as_text(column), start=1)
                     features[:, j] = [self._parse(text, f"row {i}", name) for i, text in cells]
             self.texts = {name: _as_text(file.read([name])[name]) for name in self.texts}
         return features
 
-    def _select(self, header: list[str]) -> None:
+    def _select_columns(self, header: list[str]) -> None:
         """Check the header, and set `names` and the keys of `texts`."""
+        is_for_training = self.columns is None
+        if is_for_training:
+            for number, name in enumerate(header, start=1):
+                if name in _INDEX_HEADERS:  # a row number can leak the label
+                    fix = "name or remove it (pandas: index=False; R: row.names = FALSE)"
+                    raise data_error(self.source, f"column {number} has no name; {fix}")
+
         counts = Counter(header)
-        for number, name in enumerate(header if self.columns is None else (), 1):
-            if name in _INDEX_HEADERS:  # a row number can leak the label
-                fix = "name or remove it (pandas: index=False; R: row.names = FALSE)"
-                raise data_error(self.source, f"column {number} has no name; {fix}")
         for key, wanted in (("label", self.label), ("owner", self.owner)):
-            if wanted is not None and wanted in counts:
+            if wanted is None:
+                continue
+            if wanted in counts:
                 self.texts[wanted] = []
-            elif wanted is not None and self.columns is None:
+            elif is_for_training:
                 message = f"{self.source}: no column is named {wanted!r}; set {key} to one of "
                 raise ConfigError(message + listed(header), key=key, code="unknown-name")
-        self.names = names = tuple(self.columns or (x for x in header if x not in self.texts))
-        if missing := [name for name in names if name not in counts]:
-            problem = f"missing columns: {listed(missing)}; the model expects {listed(names)}"
+
+        other_columns = [name for name in header if name not in self.texts]
+        self.names = tuple(self.columns or other_columns)
+        if missing := [name for name in self.names if name not in counts]:
+            problem = f"missing columns: {listed(missing)}; the model expects {listed(self.names)}"
             raise data_error(self.source, problem, "missing")
-        for name in (*names, *self.texts):
+        for name in (*self.names, *self.texts):
             check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")
 
     def _parse(self, text: str, place: str, column: str) -> float:
+        """Convert one cell to a number; `place` and `column` locate it in error messages."""
         if is_number(text):
             return float(text)
-        if (word := text.strip()).lower() in _BOOLEANS:
+        word = text.strip()
+        if word.lower() in _BOOLEANS:
             return _BOOLEANS[word.lower()]
         if "\n" in word:
             raise self._multiline_error(place, column)
@@ -217,7 +266,13 @@ def _as_text(column: Any) -> list[str]:
 
 def _parse_labels(texts: list[str]) -> Array:
     """Convert to numbers, so that 10 sorts after 9, unless float64 would merge large integers."""
-    if all(is_number(text) and abs(float(text)) < 2**53 for text in {*texts}):
-        are_integers = all(text.lstrip("+-").isdecimal() for text in {*texts})
-        return np.array([float(text) for text in texts], np.int64 if are_integers else np.float64)
-    return np.array(texts, dtype=np.str_)
+    distinct = set(texts)
+    are_exact_numbers = all(
+        is_number(text) and abs(float(text)) < MAX_EXACT_INTEGER for text in distinct
+    )
+    if not are_exact_numbers:
+        return np.array(texts, dtype=np.str_)
+
+    are_integers = all(text.lstrip("+-").isdecimal() for text in distinct)
+    dtype = np.int64 if are_integers else np.float64
+    return np.array([float(text) for text in texts], dtype)

@@ -11,10 +11,10 @@ completion are joined without a template, and only the completion is predicted.
 import json
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from os.path import commonprefix
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -25,8 +25,9 @@ from comlad.datasets._sources import call_function
 from comlad.datasets._table_files import is_table_file
 from comlad.errors import listed
 
-# The token id where `attention_mask` is 0, and the label that transformers excludes from the loss.
+# The token id where `attention_mask` is 0.
 PADDING = -1
+# The label that transformers excludes from the loss.
 IGNORED = -100
 
 _NAMES = ("input_ids", "attention_mask", "labels")
@@ -35,13 +36,24 @@ _PIECE = 2**20
 _NOT_SPACE = re.compile(r"\S")
 _warn_once = lru_cache(16)(logging.getLogger(__name__).warning)
 
-# The required and the optional keys of each form. Any other key is ignored with a warning.
+
+class _RecordForm(NamedTuple):
+    """The keys of one kind of JSON record. Any other key is ignored with a warning."""
+
+    name: str
+    required: tuple[str, ...]
+    optional: tuple[str, ...] = ()
+
+
 _FORMS = (
-    (("messages",), ("tools",)),
-    (("instruction", "output"), ("input", "system", "tools")),
-    (("prompt", "completion"), ()),
-    (("text",), ()),
+    _RecordForm("messages", required=("messages",), optional=("tools",)),
+    _RecordForm(
+        "instruction", required=("instruction", "output"), optional=("input", "system", "tools")
+    ),
+    _RecordForm("prompt", required=("prompt", "completion")),
+    _RecordForm("text", required=("text",)),
 )
+# The chat template for a tokenizer that has none.
 _PLAIN_TEMPLATE = (
     "{{ bos_token or '' }}{% for m in messages %}{{ m.role }}:\n{{ m.content }}"
     "{{ (eos_token or '') if m.role == 'assistant' else '' }}{{ '\n' }}{% endfor %}"
@@ -59,12 +71,8 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
     elif is_json_file(source):
         ids, labels = _from_records(source, length, load_tokenizer())
     else:
-        pieces = _read_text(source)
-        tokenizer = load_tokenizer()
-        first, last = _special_tokens(tokenizer)
-        tokenize = partial(tokenizer, add_special_tokens=False, verbose=False)
-        tokens = [np.array(tokenize(text)["input_ids"], np.int64) for text in pieces]
-        ids, labels = _cut(np.concatenate([*tokens, np.array(last, np.int64)]), first, length)
+        ids, labels = _from_text(_read_text(source), length, load_tokenizer())
+
     is_kept = (labels[:, 1:] != IGNORED).any(axis=1)
     check_data(bool(is_kept.any()), source, "no sequence has a token to predict", "missing")
     return Samples(ids[is_kept], labels[is_kept])
@@ -81,37 +89,57 @@ def _read_text(source: str) -> list[str]:
     """Read a text file in chunks of whole lines."""
     problem = "tables are not supported; use text, .jsonl, an .npz file or FILE.py:FUNCTION"
     check_data(not is_table_file(source), source, problem)
+
+    pieces = []
     problem = "cannot be read as UTF-8 text"
     with as_data_error(source, problem), open(source, encoding="utf-8-sig") as file:
-        pieces = list(iter(lambda: "".join(file.readlines(_PIECE)), ""))
+        while lines := file.readlines(_PIECE):
+            pieces.append("".join(lines))
     check_data(bool(pieces), source, "the file is empty", "missing")
     return pieces
 
 
-def _cut(tokens: Array, first: Sequence[int], length: int) -> tuple[Array, Array]:
-    """Cut a text into sequences that each begin with the tokens `first`, such as BOS."""
-    width = max(length - len(first), 1)
-    rows = np.append(tokens, np.full(-len(tokens) % width, PADDING)).reshape(-1, width)
-    ids = np.hstack([np.tile(np.array(first, np.int64), (len(rows), 1)), rows])
+def _from_text(pieces: list[str], length: int, tokenizer: Any) -> tuple[Array, Array]:
+    prefix, suffix = _special_tokens(tokenizer)
+    tokenize = partial(tokenizer, add_special_tokens=False, verbose=False)
+    tokens = [np.array(tokenize(text)["input_ids"], np.int64) for text in pieces]
+    tokens.append(np.array(suffix, np.int64))
+    return _cut(np.concatenate(tokens), prefix, length)
+
+
+def _cut(tokens: Array, prefix: Sequence[int], length: int) -> tuple[Array, Array]:
+    """Cut a text into sequences that each begin with `prefix`; return their ids and labels."""
+    width = max(length - len(prefix), 1)
+    padding = np.full(-len(tokens) % width, PADDING)  # fills the last row
+    rows = np.append(tokens, padding).reshape(-1, width)
+    prefixes = np.tile(np.array(prefix, np.int64), (len(rows), 1))
+    ids = np.hstack([prefixes, rows])
     return ids, np.where(ids == PADDING, IGNORED, ids)
 
 
 def _from_records(source: str, length: int, tokenizer: Any) -> tuple[Array, Array]:
-    first = _special_tokens(tokenizer)[0]
-    parts = []
+    prefix, _ = _special_tokens(tokenizer)
+    id_rows = []
+    label_rows = []
     longest = 0
-    for number, record in enumerate(_read_records(source), 1):
-        ids, is_target = _encode_record(f"{source}, record {number}", record, tokenizer)
+    for number, record in enumerate(_read_records(source), start=1):
+        tokens, is_target = _encode_record(f"{source}, record {number}", record, tokenizer)
         if is_target is None:
-            parts.append(_cut(ids, first, length))
-        elif (longest := max(longest, len(ids))) <= length:
-            row = np.full((2, 1, length), [[[PADDING]], [[IGNORED]]])
-            row[:, 0, : len(ids)] = ids, np.where(is_target, ids, IGNORED)
-            parts.append((row[0], row[1]))
+            ids, labels = _cut(tokens, prefix, length)
+        else:
+            longest = max(longest, len(tokens))
+            if longest > length:
+                continue  # the error below names the longest of all records
+            ids = np.full((1, length), PADDING)
+            ids[0, : len(tokens)] = tokens
+            labels = np.full((1, length), IGNORED)
+            labels[0, : len(tokens)] = np.where(is_target, tokens, IGNORED)
+        id_rows.append(ids)
+        label_rows.append(labels)
+
     problem = f"a record has {longest} tokens; set [problem] length = {longest}, or shorten it"
     check_data(longest <= length, source, problem, "mismatch")
-    ids, labels = map(np.concatenate, zip(*parts, strict=True))
-    return ids, labels
+    return np.concatenate(id_rows), np.concatenate(label_rows)
 
 
 def _from_dictionary(source: str, length: int) -> tuple[Array, Array]:
@@ -119,6 +147,8 @@ def _from_dictionary(source: str, length: int) -> tuple[Array, Array]:
     longest = int(mask.sum(axis=1).max())
     problem = f"a sequence has {longest} tokens, but [problem] length is {length}"
     check_data(longest <= length, source, problem, "mismatch")
+
+    # A stable sort moves the padding to the right, and keeps the order of the tokens.
     order = np.argsort(mask == 0, axis=1, kind="stable")[:, :longest]
 
     def padded(values: Array, filler: int) -> Array:
@@ -138,18 +168,23 @@ def _checked_arrays(source: str) -> tuple[Array, Array, Array]:
         names = list(arrays)
     else:
         names, arrays = read_arrays(source, _NAMES)
+
     problem = f"expected input_ids and optionally {listed(_NAMES[1:])}, but found {listed(names)}"
-    check_data({"input_ids"} <= {*names} <= {*_NAMES}, source, problem, "unknown-name")
+    has_valid_names = "input_ids" in names and set(names) <= set(_NAMES)
+    check_data(has_valid_names, source, problem, "unknown-name")
+
     ids = arrays["input_ids"]
     for name, array in arrays.items():
         valid = array.dtype.kind in "biu" and array.ndim == 2 and array.shape == ids.shape
         expected = "all arrays must be integers of the same shape, (sequences, tokens)"
         problem = f"{name} is {array.dtype} {array.shape}; {expected}"
         check_data(valid and array.size > 0, source, problem, "wrong-type")
+
     mask = arrays.get("attention_mask", np.ones_like(ids))
     check_data(bool(np.isin(mask, (0, 1)).all()), source, "attention_mask must be 0 or 1")
     check_data(bool((ids[mask == 1] >= 0).all()), source, "input_ids must not be negative")
-    return ids.astype(np.int64), mask.astype(np.int64), arrays.get("labels", ids).astype(np.int64)
+    labels = arrays.get("labels", ids)
+    return ids.astype(np.int64), mask.astype(np.int64), labels.astype(np.int64)
 
 
 def is_json_file(source: str) -> bool:
@@ -165,24 +200,32 @@ def _read_records(source: str) -> list[Any]:
     while start := _NOT_SPACE.search(text, position):
         with as_data_error(source, "cannot be read as JSON"):
             value, position = decoder.raw_decode(text, start.start())
-        records += value if isinstance(value, list) else [value]
+        if isinstance(value, list):
+            records.extend(value)
+        else:
+            records.append(value)
     check_data(bool(records), source, "the file has no records", "missing")
     return records
 
 
 def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Array | None]:
     """Return a record's token ids and a mask of the tokens to predict; None for a plain text."""
-    keys = [*record] if isinstance(record, dict) else []
-    form = next((form for form in _FORMS if {*form[0]} <= {*keys}), None)
-    if form is None:
-        expected = "; ".join(" and ".join(required) for required, _ in _FORMS)
+    keys = list(record) if isinstance(record, dict) else []
+    matching_forms = [form for form in _FORMS if set(form.required) <= set(keys)]
+    if not matching_forms:
+        expected = "; ".join(" and ".join(form.required) for form in _FORMS)
         problem = f"found {listed(keys) or 'no keys'}, but expected one of these: {expected}"
         raise data_error(place, f"{problem}; rename the keys, or use comlad.join", "unknown-name")
-    is_chat = isinstance(record.get("prompt"), list)  # a plain prompt has no place for tools
-    if ignored := [key for key in keys if key not in (*form[0], *form[1], *["tools"] * is_chat)]:
+
+    form = matching_forms[0]
+    used_keys = {*form.required, *form.optional}
+    if isinstance(record.get("prompt"), list):  # unlike a plain prompt, a chat can have tools
+        used_keys.add("tools")
+    if ignored := [key for key in keys if key not in used_keys]:
         _warn_once(f"ignoring these keys of JSON records: {listed(ignored)}")
+
     try:
-        return _encoded(form[0][0], record, tokenizer)
+        return _tokenize_record(form.name, record, tokenizer)
     except Exception as error:  # templates and tokenizers raise many types
         problem = f"cannot be tokenized ({type(error).__name__}: {error})"
         raise data_error(place, problem, "wrong-type") from error
@@ -191,30 +234,39 @@ def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Arra
 def _special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
     """The tokens that a tokenizer adds before and after a text, such as BOS and EOS."""
     encoded = tokenizer("a", return_special_tokens_mask=True)
-    own = np.flatnonzero(np.equal(encoded["special_tokens_mask"], 0))
-    return encoded["input_ids"][: own[0]], encoded["input_ids"][own[-1] + 1 :]
+    ids = encoded["input_ids"]
+    ordinary = np.flatnonzero(np.equal(encoded["special_tokens_mask"], 0))
+    return ids[: ordinary[0]], ids[ordinary[-1] + 1 :]
 
 
-def _encoded(form: str, record: dict[str, Any], tokenizer: Any) -> tuple[Array, Array | None]:
-    end = tokenizer.eos_token or ""
-    first = []
+def _tokenize_record(
+    form: str, record: dict[str, Any], tokenizer: Any
+) -> tuple[Array, Array | None]:
+    end_of_text = tokenizer.eos_token or ""
+    prefix: list[int] = []
+    target_spans = None  # the character ranges to predict
     if form == "text":
-        text = record["text"] + end
-        spans = None
+        text = record["text"] + end_of_text
     elif form == "prompt" and isinstance(record["prompt"], str):
-        text = record["prompt"] + record["completion"] + end
-        first = _special_tokens(tokenizer)[0]
-        spans = [(len(record["prompt"]), len(text))]
+        text = record["prompt"] + record["completion"] + end_of_text
+        prefix, _ = _special_tokens(tokenizer)
+        target_spans = [(len(record["prompt"]), len(text))]
     else:
-        messages, start = _messages(form, record)
-        text, *spans = _rendered(messages, start, record.get("tools"), tokenizer)
-    found = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-    ids = np.array([*first, *found["input_ids"]], np.int64)
-    if spans is None:
+        messages, first_target = _messages(form, record)
+        text, target_spans = _render_chat(
+            messages, tokenizer, first_target=first_target, tools=record.get("tools")
+        )
+
+    encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+    ids = np.array([*prefix, *encoded["input_ids"]], np.int64)
+    if target_spans is None:
         return ids, None
-    starts, stops = np.array([(0, 0)] * len(first) + found["offset_mapping"]).T
+
+    prefix_offsets = [(0, 0)] * len(prefix)
+    starts, stops = np.array(prefix_offsets + encoded["offset_mapping"]).T
     # A token of only spaces can have an empty range, at its end.
-    overlaps = [(np.minimum(starts, stops - 1) < b) & (stops > a) for a, b in spans]
+    starts = np.minimum(starts, stops - 1)
+    overlaps = [(starts < end) & (stops > begin) for begin, end in target_spans]
     return ids, np.any(overlaps, axis=0)
 
 
@@ -224,28 +276,47 @@ def _messages(form: str, record: dict[str, Any]) -> tuple[list[Any], int]:
         return record["messages"], 0
     if form == "prompt":
         return record["prompt"] + record["completion"], len(record["prompt"])
-    question = "\n\n".join(filter(None, (record["instruction"], record.get("input"))))
-    turns = [("system", record["system"])] if record.get("system") else []
-    turns += [("user", question), ("assistant", record["output"])]
-    return [{"role": role, "content": content} for role, content in turns], 0
+
+    paragraphs = [text for text in (record["instruction"], record.get("input")) if text]
+    messages = []
+    if record.get("system"):
+        messages.append({"role": "system", "content": record["system"]})
+    messages.append({"role": "user", "content": "\n\n".join(paragraphs)})
+    messages.append({"role": "assistant", "content": record["output"]})
+    return messages, 0
 
 
-def _rendered(messages: list[Any], start: int, tools: Any, tokenizer: Any) -> Iterator[Any]:
-    """Yield the text of a chat, then the character range of each assistant turn from `start` on."""
+def _render_chat(
+    messages: list[Any], tokenizer: Any, *, first_target: int, tools: Any
+) -> tuple[str, list[tuple[int, int]]]:
+    """Return a chat's text, and the character ranges of its replies from `first_target` on."""
     options = {"tools": tools, "tokenize": False}
     if not tokenizer.chat_template:
         _warn_once("the tokenizer has no chat template, so each turn becomes 'ROLE:\\nCONTENT\\n'")
         options["chat_template"] = _PLAIN_TEMPLATE
-    turns = [i for i, x in enumerate(messages) if x["role"] == "assistant" and i >= max(start, 1)]
-    if not turns:
+
+    first_target = max(first_target, 1)  # the first message has no prompt
+    replies = [
+        i
+        for i, message in enumerate(messages)
+        if message["role"] == "assistant" and i >= first_target
+    ]
+    if not replies:
         raise ValueError('no reply has the role "assistant"')
-    yield (text := tokenizer.apply_chat_template(messages, **options))
-    for i in turns:
-        prompt = tokenizer.apply_chat_template(messages[:i], add_generation_prompt=True, **options)
-        done = tokenizer.apply_chat_template(messages[: i + 1], **options)
-        if text.startswith(done) and done.startswith(prompt):
-            yield len(prompt), len(done)
-        else:  # some templates render the last turn differently; find the reply and its end token
+
+    render = partial(tokenizer.apply_chat_template, **options)
+    text = render(messages)
+    spans = []
+    for i in replies:
+        prompt = render(messages[:i], add_generation_prompt=True)
+        with_reply = render(messages[: i + 1])
+        if text.startswith(with_reply) and with_reply.startswith(prompt):
+            spans.append((len(prompt), len(with_reply)))
+        else:
+            # Some templates render the last turn differently, so search for the reply. One more
+            # character extends the range into the end token.
             reply = messages[i]["content"].strip()
-            begin = text.index(reply, len(commonprefix([prompt, text])))  # noqa: RUF071
-            yield begin, begin + len(reply) + 1
+            shared_length = len(commonprefix([prompt, text]))  # noqa: RUF071 (these are not paths)
+            begin = text.index(reply, shared_length)
+            spans.append((begin, begin + len(reply) + 1))
+    return text, spans

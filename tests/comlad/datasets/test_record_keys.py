@@ -24,7 +24,7 @@ def test_only_chats_use_tools(
 ) -> None:
     warnings: list[str] = []
     monkeypatch.setattr(_tokens, "_warn_once", warnings.append)
-    monkeypatch.setattr(_tokens, "_encoded", lambda *_: None)
+    monkeypatch.setattr(_tokens, "_tokenize_record", lambda *_: None)
 
     _tokens._encode_record("line 1", record | {"tools": []}, None)
 
