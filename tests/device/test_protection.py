@@ -23,7 +23,7 @@ from comlad.datasets import Data, device_arrays, read_device_samples
 from comlad.errors import ComladError, ConfigError, ErrorCode
 from comlad.experiment import prepare, read_experiment
 from comlad.privacy import Privacy
-from comlad.problems import RidgeRegression
+from comlad.problems._regression import RidgeRegression
 from comlad.rng import Purpose, device_generator, device_key
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_dataset, encode_finished, encode_welcome

@@ -16,7 +16,7 @@ import comlad
 from comlad.compression import COMPRESSORS
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment, run_warnings, with_device_data
-from comlad.problems import RidgeRegression
+from comlad.problems._regression import RidgeRegression
 from comlad.runs import RunReader
 from comlad.wire import decode_welcome, encode_dataset, encode_welcome, parse_response
 from comlad_lab.cli import main

@@ -1,4 +1,9 @@
-"""Problems: the loss F(x) = f_1(x) + … + f_N(x), with one f_k for each subset D_k of the data."""
+"""Problems: the loss F(x) = f_1(x) + … + f_N(x), with one f_k for each subset D_k of the data.
+
+Start with `_protocol.py`. A `Problem` holds the settings of [problem] and loads the data; its
+`Objective` computes gradients and metrics on that data. `_regression.py` has simple examples of
+both, and `PROBLEMS` lists the built-in kinds.
+"""
 
 from comlad.config import Registry
 from comlad.datasets import Arrays, Data
@@ -35,24 +40,18 @@ __all__ = [
     "ExternalObjective",
     "FiniteSumObjective",
     "LabelledObjective",
-    "LanguageModel",
-    "LeastSquares",
     "LinearProblem",
     "LinearRegression",
-    "LogisticRegression",
     "NeuralNetwork",
     "Objective",
     "PartialObjective",
     "PredictingObjective",
     "Pretrained",
     "Problem",
-    "Quadratic",
-    "RidgeRegression",
     "ScaledObjective",
     "SoftmaxRegression",
     "Torch",
     "Trigger",
-    "Vision",
     "clipped_sum",
     "recalls",
     "rounding_bound",

@@ -36,7 +36,9 @@ class External:
     SERVER_ONLY: ClassVar = ("initial", "evaluate")
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        return replace(self, initial=self.initial and str(directory / self.initial))
+        if not self.initial:
+            return self
+        return replace(self, initial=str(directory / self.initial))
 
     def load(self, subsets: int, seed: int) -> Data:
         """The only data that devices receive is the `Layout` of the model."""
@@ -47,11 +49,17 @@ class External:
         return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
 
     def objective(self, data: Data) -> "ExternalObjective":
-        layout = Layout.from_json(data.train.get("layout", np.empty(0)).tobytes())
-        buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
-        if self.initial:  # devices receive the buffers with each round
-            buffers = flatten(layout.buffers, read_tensors(Path(self.initial))[1], layout.dtype)
-        return ExternalObjective(self, layout, buffers, np.dtype(layout.dtype))
+        encoded_layout = data.train.get("layout", np.empty(0))
+        layout = Layout.from_json(encoded_layout.tobytes())
+        if self.initial:
+            _, arrays = read_tensors(Path(self.initial))
+            buffers = flatten(layout.buffers, arrays, layout.dtype)
+        else:
+            # A device receives the buffers with each round, so allocate no memory for them.
+            buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
+        return ExternalObjective(
+            problem=self, layout=layout, buffers=buffers, dtype=np.dtype(layout.dtype)
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,7 +99,8 @@ class ExternalObjective(Objective):
         if self.problem.evaluate is None:
             return {}
         try:
-            return named_numbers(loaded_function(self.problem.evaluate)(self.named_arrays(model)))
+            evaluate = loaded_function(self.problem.evaluate)
+            return named_numbers(evaluate(self.named_arrays(model)))
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
@@ -99,5 +108,7 @@ class ExternalObjective(Objective):
     def named_arrays(self, model: Vector) -> Arrays:
         layout = self.layout
         arrays = dict(views(layout.parameters, model.astype(self.dtype)))
-        arrays |= views(layout.buffers, self.buffers.copy())
-        return arrays | {x: np.array(np.rint(arrays[x]), t) for x, t in layout.integers.items()}
+        arrays.update(views(layout.buffers, self.buffers.copy()))
+        for name, integer_dtype in layout.integers.items():
+            arrays[name] = np.array(np.rint(arrays[name]), integer_dtype)
+        return arrays

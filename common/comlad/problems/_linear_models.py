@@ -54,7 +54,7 @@ class LinearModelObjective(SampleObjective):
         weights = model.reshape(self._shape)
         # One product per subset: the rounding of a joint product could depend on their number.
         for row, subset in zip(result, subsets, strict=True):
-            members = slice(self._starts[subset], self._starts[subset + 1])
+            members = self._members(subset)
             features = self.features[members]
             derivatives = self.derivatives(features @ weights, members)
             np.matmul(features.T, derivatives, out=row.reshape(self._shape))
@@ -66,41 +66,51 @@ class LinearModelObjective(SampleObjective):
     ) -> Floats:
         if len(samples) == 0:
             return np.empty((0, len(model)))
-        counts = np.fromiter(map(len, samples), np.intp, len(samples))
+
+        counts = np.fromiter(map(len, samples), np.intp, count=len(samples))
         scales = self.scales[subsets] * self.sizes[subsets] / counts
         members = np.concatenate(samples)
         members += np.repeat(self._starts[subsets], counts)
+
+        # Indexing copies the rows, so they can become the per-sample gradients in place.
         rows = self.features[members]
-        weights = self.derivatives(row_products(rows, model), members)
-        weights *= np.repeat(scales, counts)
-        rows *= weights[:, None]
+        factors = self.derivatives(row_products(rows, model), members)
+        factors *= np.repeat(scales, counts)
+        rows *= factors[:, None]
         return self._regularized(_group_sums(rows, counts), model)
 
     def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
         result = np.empty((len(subsets), len(model)))
         for row, subset in zip(result, subsets.tolist(), strict=True):
-            members = slice(self._starts[subset], self._starts[subset + 1])
+            members = self._members(subset)
             features = self.features[members]
             if subset not in self._cache:  # saves up to a third of the time
                 self._cache[subset] = _squared_norms(features)
+
             derivatives = self.derivatives(features @ model.reshape(self._shape), members)
-            columns = derivatives if derivatives.ndim == 2 else derivatives[:, None]
-            row[:] = clipped_sum(features, columns, clips[members], self._cache[subset])
+            if derivatives.ndim == 1:
+                derivatives = derivatives[:, None]
+            row[:] = clipped_sum(features, derivatives, clips[members], squares=self._cache[subset])
         return result
 
     def loss(self, model: Floats) -> float:
-        penalty = self._regularization * self.regularizer(model) if self._regularization else 0
-        return self._mean_loss(self.features @ model.reshape(self._shape), self.labels) + penalty
+        penalty = 0.0
+        if self._regularization:
+            penalty = self._regularization * self.regularizer(model)
+        products = self.features @ model.reshape(self._shape)
+        return self._mean_loss(products, self.labels) + penalty
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         metrics = {"loss": self.loss(model)}
-        if test := self.held_out:
-            outputs = self.outputs(model, test["features"])
-            labels = test["labels"]
-            products = outputs if len(self._shape) == 2 else outputs[:, -1]
-            metrics[HELD_OUT_LOSS] = self._mean_loss(products, labels)
-            metrics |= scores(outputs, labels, self.encoding)
-        return metrics
+        if not self.held_out:
+            return metrics
+
+        outputs = self.outputs(model, self.held_out["features"])
+        labels = self.held_out["labels"]
+        has_one_product = len(self._shape) == 1
+        products = outputs[:, -1] if has_one_product else outputs
+        metrics[HELD_OUT_LOSS] = self._mean_loss(products, labels)
+        return metrics | scores(outputs, labels, self.encoding)
 
     def outputs(self, model: Floats, features: Vector) -> Floats:
         """The products <x, z>, shape (m, K) or (m, 1)."""
@@ -111,9 +121,11 @@ class LinearModelObjective(SampleObjective):
         return self._with_labels(-self.labels)
 
     def regularizer(self, model: Floats) -> float:
+        """r(x), without the factor λ."""
         return float(model @ model) / 2
 
     def regularizer_gradient(self, model: Floats) -> Floats:
+        """The gradient of λ r(x)."""
         return self._regularization * model
 
     def _regularized(self, gradients: Floats, model: Floats) -> Floats:
@@ -155,6 +167,7 @@ def _group_sums(rows: Floats, counts: Indices) -> Floats:
         for i in range(1, longest):
             result += groups[:, i]
         return result
+
     firsts: Indices = np.cumsum(counts) - counts
     result = rows[firsts]
     for i in range(1, longest):
@@ -177,7 +190,8 @@ class _ByteFeatures:
 
     def __init__(self, features: Vector, bias: bool) -> None:
         self._features = features
-        self.shape = (len(features), features.shape[1] + bias)
+        height, width = features.shape
+        self.shape = (height, width + 1 if bias else width)
 
     def __getitem__(self, rows: Any) -> Floats:
         chosen = self._features[rows]
@@ -186,7 +200,8 @@ class _ByteFeatures:
         return result
 
     def __setitem__(self, rows: Any, values: Floats) -> None:
-        self._features[rows] = np.rint(255 * values[:, : self._features.shape[1]])
+        width = self._features.shape[1]  # without the bias
+        self._features[rows] = np.rint(255 * values[:, :width])
 
     def __matmul__(self, other: Floats) -> Floats:
         starts = range(0, len(self._features), _ROWS)
@@ -201,18 +216,24 @@ def _squared_norms(rows: Floats) -> Floats:
 def clipped_sum(
     features: Floats, derivatives: Floats, clips: Floats, squares: Floats | None = None
 ) -> Floats:
-    """Clip the gradient z_j d_jᵀ of each sample to its norm in `clips`; return the flat sum (P K,).
+    """Clip each sample's gradient z_j d_jᵀ, and return the flattened sum, shape (P K,).
 
-    `features` has the z_j, shape (m, P). `derivatives` has the d_j, the derivatives of each loss
-    with respect to the K outputs, shape (m, K). `squares` has the ‖z_j‖², if they are known.
+    A gradient whose squared norm is not finite counts as 0. The server chooses the model and the
+    scales, so the bound on the norm holds even if squares overflow or underflow. To clip arbitrary
+    gradients, pass them as `features`, with ones of shape (m, 1) as `derivatives`.
 
-    A gradient whose squared norm is not finite counts as 0. To clip arbitrary gradients, pass them
-    as `features`, with ones of shape (m, 1) as `derivatives`. The server chooses the model and the
-    scales, so the bound holds even if squares overflow or underflow.
+    Args:
+        features: The samples z_j, shape (m, P).
+        derivatives: The derivatives d_j of each loss with respect to the K outputs, shape (m, K).
+        clips: The maximum norm of each sample's gradient, shape (m,).
+        squares: The squared norms ‖z_j‖², shape (m,) (default: computed from `features`).
     """
-    squares = _squared_norms(features) if squares is None else squares
+    if squares is None:
+        squares = _squared_norms(features)
     norms = np.sqrt(_squared_norms(derivatives) * squares)
-    weighted = derivatives * np.minimum(clips / norms, 1)[:, None]
+    factors = np.minimum(clips / norms, 1)
+    weighted = derivatives * factors[:, None]
+
     # Avoid copying the features: a server could make one sample overflow and detect the delay.
     overflows = ~np.isfinite(norms)
     weighted[overflows] = 0

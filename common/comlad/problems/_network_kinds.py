@@ -15,8 +15,14 @@ from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective
 
-_Side = Annotated[int, lambda x: 1 <= x <= 4096, "must be from 1 to 4096 pixels"]
-_Name = Annotated[str, lambda x: not is_reference(x), "must be a name on the Hub or a directory"]
+_Side = Annotated[int, lambda pixels: 1 <= pixels <= 4096, "must be from 1 to 4096 pixels"]
+_Name = Annotated[
+    str, lambda name: not is_reference(name), "must be a name on the Hub or a directory"
+]
+_Length = Annotated[int, lambda tokens: 2 <= tokens <= 2**17, "must be from 2 to 2^17 tokens"]
+
+# The maximum length of the placeholder sequence of a process that has no data.
+_BLANK_LENGTH = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,11 +98,14 @@ class Vision(Pretrained):
 
     @property
     def trains_batch_norm(self) -> bool:
-        return self.batch_norm == "train" if self.batch_norm else self.lora is None
+        if self.batch_norm is None:
+            return self.lora is None
+        return self.batch_norm == "train"
 
     def read_source(self, source: str) -> Samples:
         samples = Pretrained.read_source(self, source)
-        if len(shape := samples.features.shape[1:]) < 2:
+        shape = samples.features.shape[1:]
+        if len(shape) < 2:
             raise data_error(source, f"expected images, but samples have shape {shape}", "mismatch")
         return samples
 
@@ -136,11 +145,12 @@ class LanguageModel(Pretrained):
     data: str = "devices"
     model: str = "HuggingFaceTB/SmolLM2-135M"
     tokenizer: _Name | None = None
-    length: Annotated[int, lambda x: 2 <= x <= 2**17, "must be from 2 to 2^17 tokens"] = 128
+    length: _Length = 128
 
     # `data` must be sent, otherwise devices would use its default. `announced` hides the path.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
     DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
+    # The inherited keys that do not apply to text.
     alpha: ClassVar[float] = 0.5
     similarity: ClassVar[float] = 0.5
     classes: ClassVar[None] = None
@@ -149,7 +159,8 @@ class LanguageModel(Pretrained):
     split: ClassVar[Any] = property(lambda self: "owner" if DEVICE_ID in self.data else None)
 
     def announced(self) -> Self:
-        return replace(Pretrained.announced(self), data=self.data if is_on_devices(self) else "")
+        data = self.data if is_on_devices(self) else ""  # hide the server's path
+        return replace(Pretrained.announced(self), data=data)
 
     def read_source(self, source: str) -> Samples:
         return read_tokens(source, self.length, self._tokenizer)
@@ -157,14 +168,18 @@ class LanguageModel(Pretrained):
     def read(self, subsets: int) -> Samples:
         if DEVICE_ID not in self.data:
             return self.read_source(self.data)
-        parts = [self.read_source(self.data.replace(DEVICE_ID, str(k))) for k in range(subsets)]
-        ids = [part.features for part in parts]
-        labels = [part.labels for part in parts]
-        owners = np.repeat(np.arange(subsets), [len(each) for each in ids])
-        return Samples(np.concatenate(ids), np.concatenate(labels), owners)
+
+        sources = [self.data.replace(DEVICE_ID, str(subset)) for subset in range(subsets)]
+        parts = [self.read_source(source) for source in sources]
+        sizes = [len(part.features) for part in parts]
+        return Samples(
+            features=np.concatenate([part.features for part in parts]),
+            labels=np.concatenate([part.labels for part in parts]),
+            owners=np.repeat(np.arange(subsets), sizes),
+        )
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
-        ids = np.zeros((1, min(self.length, 8)), np.int64)
+        ids = np.zeros((1, min(self.length, _BLANK_LENGTH)), np.int64)
         return {"features": ids, "labels": ids + 1}
 
     def has_raw_labels(self) -> bool:

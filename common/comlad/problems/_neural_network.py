@@ -41,22 +41,29 @@ class NeuralNetwork(SampleData):
     metric: Annotated[str, is_reference, "must be FILE.py:FUNCTION"] | None = None
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        kept = "labels" if self.has_raw_labels() else None
-        return {
-            name: array.astype(np.float32) if array.dtype == np.float64 and name != kept else array
-            for name, array in arrays.items()
-        }
+        """Convert float64 arrays to float32, except for the labels of a custom loss."""
+        converted = dict(arrays)
+        for name, array in arrays.items():
+            is_raw = name == "labels" and self.has_raw_labels()
+            if array.dtype == np.float64 and not is_raw:
+                converted[name] = array.astype(np.float32)
+        return converted
 
     def custom_metrics(self, outputs: Any, labels: Any) -> dict[str, float]:
         """Evaluate `metric` on the held-out set; a single number is named after the function."""
-        if (metric := self.metric) is None:
+        metric = self.metric
+        if metric is None:
             return {}
+
         with blaming("metric", metric, "failed, or returned neither a number nor named numbers"):
             result = loaded_function(metric)(outputs, labels)
-            named = result if isinstance(result, Mapping) else {metric.rpartition(":")[2]: result}
-            numbers = {str(name): float(value) for name, value in named.items()}
-        if taken := {"loss", HELD_OUT_LOSS} & numbers.keys():
-            problem = f"uses the name of the built-in metric {min(taken)}; rename it"
+            if not isinstance(result, Mapping):
+                _, _, function_name = metric.rpartition(":")
+                result = {function_name: result}
+            numbers = {str(name): float(value) for name, value in result.items()}
+
+        if reserved := {"loss", HELD_OUT_LOSS} & numbers.keys():
+            problem = f"uses the name of the built-in metric {min(reserved)}; rename it"
             raise setting_error("metric", metric, problem, "conflict")
         return numbers
 
@@ -64,6 +71,7 @@ class NeuralNetwork(SampleData):
 def setting_error(
     key: str, value: object, problem: str, code: ErrorCode = "invalid-value"
 ) -> ConfigError:
+    """An error about one setting, such as: model 'net.py:build' has no trainable parameters."""
     return ConfigError(f"{key} {value!r} {problem}", key=key, code=code)
 
 
@@ -73,7 +81,8 @@ def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -
     try:
         yield
     except Exception as error:
-        reason = next(iter(str(error).strip().splitlines()), type(error).__name__)
+        lines = str(error).strip().splitlines()
+        reason = lines[0] if lines else type(error).__name__
         raise setting_error(key, value, f"{problem} ({reason})", code) from error
 
 
@@ -85,7 +94,8 @@ def importing_extra() -> Iterator[None]:
     except ModuleNotFoundError as error:
         if error.name not in EXTRA_MODULES:
             raise
-        hint = f"requires {error.name}; run pip install transformers peft"
         if error.name == "torch":
             hint = NEEDS_PYTORCH
+        else:
+            hint = f"requires {error.name}; run pip install transformers peft"
         raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error

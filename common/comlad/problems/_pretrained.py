@@ -41,9 +41,13 @@ _FILES = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_F
 
 # Keys of config.json that refer to kernels on the Hub, which are code, or to other weight files.
 _EXTERNAL_REFERENCE = re.compile(
-    r'"(\w*_implementation\w*(?=": (?:\{|"[^"]*/))|transformers_weights|checkpoint_path)"'
+    r'"('
+    r'\w*_implementation\w*(?=": (?:\{|"[^"]*/))'  # if its value is a table or contains a slash
+    r"|transformers_weights"
+    r"|checkpoint_path"
+    r')"'
 )
-_Layers = Annotated[tuple[str, ...], lambda x: len(x) > 0, "must name at least one layer"]
+_Layers = Annotated[tuple[str, ...], lambda names: len(names) > 0, "must name at least one layer"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +60,7 @@ class Lora(Validated):
         targets: The names of the layers to adapt, or "all" (default: chosen by the peft library).
     """
 
-    rank: Annotated[int, lambda x: 1 <= x <= 4096, "must be from 1 to 4096"] = 8
+    rank: Annotated[int, lambda rank: 1 <= rank <= 4096, "must be from 1 to 4096"] = 8
     alpha: PositiveFloat | None = None
     targets: _Layers | Literal["all"] | None = None
 
@@ -87,6 +91,7 @@ class Pretrained(NeuralNetwork):
     dtype: Literal["float32", "bfloat16"] | None = None
     dropout: bool = False
 
+    # The inherited keys that apply only to tables.
     label: ClassVar[str] = "label"
     standardize: ClassVar[bool] = False
     owner: ClassVar[None] = None
@@ -112,12 +117,15 @@ class Pretrained(NeuralNetwork):
 
     def resolve_paths(self, directory: PurePath) -> Self:
         problem = NeuralNetwork.resolve_paths(self, directory)
-        return problem._with_directories(lambda x: str(Path(directory, x).resolve()), directory)
+        return problem._with_directories(
+            lambda name: str(Path(directory, name).resolve()), base=directory
+        )
 
     def pinned(self) -> Self:
         """Pin the problem to the commit and the digest of this host's files."""
         problem = self._with_directories(lambda name: str(Path(name).resolve()))
-        if not (files := problem.files()):
+        files = problem.files()
+        if not files:
             return problem
         revision = files["model"].name if self._is_on_hub else None
         return replace(problem, revision=revision, sha256=_files_digest(files))
@@ -135,34 +143,50 @@ class Pretrained(NeuralNetwork):
         return self._with_directories(lambda name: _find_directory(name, code))
 
     def files(self) -> dict[str, Path]:
-        """The local directories of `model` and `tokenizer`, verified against `sha256`."""
+        """The local directories of `model` and `tokenizer`, downloaded if necessary.
+
+        Raises:
+            ConfigError: A directory is missing, a download fails, or `sha256` does not match.
+        """
         files = {}
         for key, name in self._names.items():
             if _is_directory(name):
                 require(isdir(name), key, name, "must be an existing directory", code="unreadable")
                 files[key] = Path(name)
             else:
-                files[key] = _downloaded(key, name, self.revision if key == "model" else None)
-        if self.sha256 not in (None, _files_digest(files)):
-            problem = f"does not match the files in {' and '.join(map(str, files.values()))}"
+                revision = self.revision if key == "model" else None
+                files[key] = _downloaded(key, name, revision)
+
+        digest = _files_digest(files)
+        if self.sha256 is not None and self.sha256 != digest:
+            directories = " and ".join(str(directory) for directory in files.values())
+            problem = f"does not match the files in {directories}"
             fix = "all hosts must use the same model and tokenizer for the whole run"
             raise setting_error("sha256", self.sha256, f"{problem}; {fix}", "mismatch")
         return files
 
     @property
     def _names(self) -> dict[str, str]:
-        names = {key: getattr(self, key, None) for key in _FILES}
-        return {key: x for key, x in names.items() if x is not None and not is_reference(x)}
+        """The values of `model` and `tokenizer` that are directories or names on the Hub."""
+        names = {}
+        for key in _FILES:
+            name = getattr(self, key, None)
+            if name is not None and not is_reference(name):
+                names[key] = name
+        return names
 
     @property
     def _is_on_hub(self) -> bool:
         return not is_reference(self.model) and not _is_directory(self.model)
 
-    def _with_directories(self, move: Callable[[str], str], start: PurePath | None = None) -> Self:
-        """Change the paths of directories; under `start`, they may look like names on the Hub."""
+    def _with_directories(self, move: Callable[[str], str], base: PurePath | None = None) -> Self:
+        """Apply `move` to the paths of the model and tokenizer directories.
+
+        A name that looks like one on the Hub also counts as a directory if it exists in `base`.
+        """
         moved: dict[str, Any] = {}
         for key, name in self._names.items():
-            if _is_directory(name) or (start and isdir(start / name)):
+            if _is_directory(name) or (base is not None and isdir(base / name)):
                 moved[key] = move(name)
         return replace(self, **moved)
 
@@ -174,11 +198,14 @@ def _is_directory(name: str) -> bool:
 
 def _find_directory(name: str, code: Sequence[Path]) -> str:
     """Find the subdirectory of a --code directory that has the same name as the server's."""
-    last = PurePath(name).name
-    for directory in code:
-        if last not in ("", "..") and isdir(directory / last):
-            return str((directory / last).absolute())
-    message = f"the model directory {last!r} was not found; copy it into DIR and pass --code DIR"
+    basename = PurePath(name).name
+    if basename not in ("", ".."):  # these would not be a subdirectory
+        for directory in code:
+            if isdir(directory / basename):
+                return str((directory / basename).absolute())
+    message = (
+        f"the model directory {basename!r} was not found; copy it into DIR and pass --code DIR"
+    )
     raise ConfigError(message, key="--code", code="missing")
 
 
@@ -191,17 +218,21 @@ def check_model_files(name: str, directory: Path) -> None:
     if not weights:
         problem = "has no model.safetensors; other formats can contain code and are refused"
         raise setting_error("model", name, problem, "missing")
+
     try:
-        config = json.dumps(json.loads((directory / "config.json").read_bytes()))
+        config = json.loads((directory / "config.json").read_bytes())
         if (directory / _INDEX).exists():
-            shards = {*json.loads((directory / _INDEX).read_bytes())["weight_map"].values()}
+            index = json.loads((directory / _INDEX).read_bytes())
+            shards = set(index["weight_map"].values())
             if not shards <= weights:
                 raise setting_error("model", name, f"lacks files that {_INDEX} lists", "missing")
     except (AttributeError, KeyError, OSError, TypeError, ValueError) as error:
         problem = f"is not in the format of save_pretrained ({error})"
         raise setting_error("model", name, problem, "unreadable") from error
-    if found := _EXTERNAL_REFERENCE.search(config):
-        problem = f"sets {found[1]} in config.json; if you trust it, load it with FILE.py:FUNCTION"
+
+    # Serialize again, so that escapes or spacing in the file cannot hide a key from the pattern.
+    if match := _EXTERNAL_REFERENCE.search(json.dumps(config)):
+        problem = f"sets {match[1]} in config.json; if you trust it, load it with FILE.py:FUNCTION"
         raise setting_error("model", name, problem)
 
 
@@ -209,7 +240,11 @@ def _files_digest(directories: Mapping[str, Path]) -> str:
     """The SHA-256 of the names and contents of the model's and the tokenizer's files."""
     digest = sha256()
     for key, directory in directories.items():
-        for path in sorted({path for pattern in _FILES[key] for path in directory.glob(pattern)}):
+        paths: set[Path] = set()
+        for pattern in _FILES[key]:
+            paths.update(directory.glob(pattern))
+
+        for path in sorted(paths):
             try:
                 status = path.stat()
                 digest.update(path.name.encode())
@@ -220,7 +255,8 @@ def _files_digest(directories: Mapping[str, Path]) -> str:
 
 
 @lru_cache(256)
-def _contents_digest(path: Path, *_version: int) -> bytes:
+def _contents_digest(path: Path, _size: int, _change_time: int) -> bytes:
+    """The SHA-256 of a file. The unused arguments invalidate the cache if the file changes."""
     with path.open("rb") as file:
         return file_digest(file, "sha256").digest()
 
@@ -231,12 +267,20 @@ def _downloaded(key: str, name: str, revision: str | None) -> Path:
     """Download from the Hub; the returned directory is named after the commit."""
     from huggingface_hub import snapshot_download, utils
 
-    files = {"revision": revision, "allow_patterns": list(_FILES[key]), "ignore_patterns": ["*/*"]}
-    download: Callable[..., Any] = partial(snapshot_download, name, **files)
+    download: Callable[..., Any] = partial(
+        snapshot_download,
+        name,
+        revision=revision,
+        allow_patterns=list(_FILES[key]),
+        ignore_patterns=["*/*"],
+    )
+
+    # Show progress only on a terminal, and only if the files are not cached yet.
     had_bars = not utils.are_progress_bars_disabled()
-    with suppress(OSError, ValueError):  # show progress only on a terminal, for real downloads
+    with suppress(OSError, ValueError):  # raised if the files are not cached
         if not sys.stderr.isatty() or download(local_files_only=True):
             utils.disable_progress_bars()
+
     problem = "is not a directory, and downloading it from Hugging Face failed"
     try:
         with blaming(key, name, problem, "unreadable"):

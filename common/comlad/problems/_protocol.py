@@ -198,8 +198,12 @@ def rounding_bound(objective: Objective, batch_size: int | None = None) -> float
 
     The bound does not hold where the gradient is discontinuous, as at the kink of a ReLU.
     """
-    largest = objective.sizes.max() if isinstance(objective, FiniteSumObjective) else 1
-    samples = batch_size or largest
+    largest_subset = objective.sizes.max() if isinstance(objective, FiniteSumObjective) else 1
+    samples = batch_size or largest_subset
+
     layers = objective.named_arrays(np.zeros(objective.dimension)).values()
-    inputs = max((math.prod(layer.shape[1:]) for layer in layers), default=objective.dimension)
-    return _MARGIN * math.sqrt(samples + inputs) * float(np.finfo(objective.dtype).eps) / 2
+    layer_inputs = [math.prod(layer.shape[1:]) for layer in layers]
+    inputs = max(layer_inputs, default=objective.dimension)
+
+    unit_roundoff = float(np.finfo(objective.dtype).eps) / 2
+    return _MARGIN * math.sqrt(samples + inputs) * unit_roundoff

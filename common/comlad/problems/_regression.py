@@ -42,8 +42,8 @@ class RidgeRegression(SampleData):
         return True
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        rows = arrays["features"].reshape(len(arrays["features"]), -1)
-        return {**arrays, "features": float_features(rows, bias=True)[:]}
+        rows = _as_matrix(arrays["features"])
+        return {**arrays, "features": _float_array(rows, bias=True)}
 
     def coefficients(self, model: Floats, features: int) -> Floats:
         return model.reshape(features + 1, 1)
@@ -86,7 +86,8 @@ class LogisticRegression(SampleData):
 
     def __post_init__(self) -> None:
         SampleData.__post_init__(self)
-        if (labels := self.class_labels) is not None:
+        labels = self.class_labels
+        if labels is not None:
             require(len(labels) == 2, "classes", self.classes, "must specify exactly two classes")
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
@@ -97,32 +98,38 @@ class LogisticRegression(SampleData):
         samples = SampleData.read(self, subsets)
         if self.data != "digits":
             return samples
-        return replace(samples, labels=np.where(samples.labels % 2, "odd", "even"))
+        is_odd = samples.labels % 2 == 1
+        return replace(samples, labels=np.where(is_odd, "odd", "even"))
 
     def classes_of(self, source: str, labels: Vector) -> tuple[str, ...]:
         classes = SampleData.classes_of(self, source, labels) or ()
         if len(classes) == 2:
             return classes
-        fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
+
         if len(classes) == 1:
             fix = "list both with classes = [...]"
+        else:
+            fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
         problem = f"logistic regression requires two classes, but found {len(classes)}"
         raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
 
     def coefficients(self, model: Floats, features: int) -> Floats:
+        # The logit of class 0 is always 0. Without a bias, so is the last row.
         result = np.zeros((features + 1, 2))
         result[: len(model), 1] = model
         return result
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        features = arrays["features"].reshape(len(arrays["features"]), -1)
+        features = _as_matrix(arrays["features"])
         if self.unit_rows:
-            features = float_features(features)[:]
+            features = _float_array(features, bias=False)
             norms = np.sqrt((features**2).sum(axis=1, keepdims=True))
             features = features / np.where(norms > 0, norms, 1)
         if self.bias:
-            features = float_features(features, bias=True)[:]
-        return {**arrays, "features": features, "labels": 2 * arrays["labels"].astype(np.int64) - 1}
+            features = _float_array(features, bias=True)
+
+        signs = 2 * arrays["labels"].astype(np.int64) - 1  # the classes 0 and 1 become −1 and 1
+        return {**arrays, "features": features, "labels": signs}
 
     def objective(self, data: Data) -> "LogisticObjective":
         return LogisticObjective(self, data)
@@ -133,7 +140,8 @@ class LogisticObjective(LinearModelObjective):
 
     def __init__(self, problem: LogisticRegression, data: Data) -> None:
         super().__init__(data, problem.regularization)
-        if data.train["labels"].dtype.kind != "i" or not np.isin(self.labels, [-1, 1]).all():
+        are_integers = data.train["labels"].dtype.kind == "i"
+        if not are_integers or not np.isin(self.labels, [-1, 1]).all():
             raise array_error("labels", "must contain only the integers -1 and 1")
         self._class_weights = class_weights(data.train, 2)
         self.is_convex = problem.regularizer == "l2"
@@ -144,10 +152,13 @@ class LogisticObjective(LinearModelObjective):
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
         """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
         labels = self.labels[members]
-        return self._weighted(-labels * np.exp(-np.logaddexp(0, labels * products)), labels)
+        margins = labels * products
+        derivatives = -labels * np.exp(-np.logaddexp(0, margins))
+        return self._weighted(derivatives, labels)
 
     def _mean_loss(self, products: Floats, labels: Vector) -> float:
-        return float(self._weighted(np.logaddexp(0, -labels * products), labels).mean())
+        losses = np.logaddexp(0, -labels * products)
+        return float(self._weighted(losses, labels).mean())
 
     def outputs(self, model: Floats, features: Vector) -> Floats:
         """The logits 0 and <x, z>; the first is slightly negative, so that a tie predicts y = 1."""
@@ -156,8 +167,11 @@ class LogisticObjective(LinearModelObjective):
         return logits
 
     def _weighted(self, values: Floats, labels: Vector) -> Floats:
-        weights = self._class_weights
-        return values if weights is None else values * np.where(labels > 0, weights[1], weights[0])
+        if self._class_weights is None:
+            return values
+        negative_weight, positive_weight = self._class_weights
+        weights: Floats = np.where(labels > 0, positive_weight, negative_weight)
+        return values * weights
 
     def regularizer(self, model: Floats) -> float:
         if self.is_convex:
@@ -183,7 +197,7 @@ class SoftmaxRegression(SampleData):
     """
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        return {**arrays, "features": arrays["features"].reshape(len(arrays["features"]), -1)}
+        return {**arrays, "features": _as_matrix(arrays["features"])}
 
     def coefficients(self, model: Floats, features: int) -> Floats:
         return model.reshape(features + 1, -1)
@@ -216,7 +230,8 @@ class SoftmaxObjective(LinearModelObjective):
         result = np.empty((len(subsets), model.size))
         weights = model.reshape(self._shape)
         for row, subset, chosen in zip(result, subsets, samples, strict=True):
-            features = self.features[members := self._starts[subset] + chosen]
+            members = self._starts[subset] + chosen
+            features = self.features[members]
             total = features.T @ self.derivatives(features @ weights, members)
             scale = self.scales[subset] * self.sizes[subset] / len(chosen)
             np.multiply(total.ravel(), scale, out=row)
@@ -230,6 +245,16 @@ class SoftmaxObjective(LinearModelObjective):
         if self._class_weights is not None:
             losses *= self._class_weights[labels]
         return float(losses.mean())
+
+
+def _as_matrix(features: Vector) -> Vector:
+    """Flatten each sample into one row."""
+    return features.reshape(len(features), -1)
+
+
+def _float_array(features: Vector, *, bias: bool) -> Floats:
+    """Like `float_features`, but convert all rows of a uint8 matrix at once."""
+    return float_features(features, bias=bias)[:]
 
 
 def _log_softmax(logits: Floats) -> Floats:

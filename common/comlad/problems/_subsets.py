@@ -24,22 +24,16 @@ class SampleObjective(Objective):
 
     def __init__(self, data: Data) -> None:
         features, labels, sizes = required_arrays(data.train, "features", "labels", "sizes")
-        check_shapes((*features.shape[:1], prod(features.shape[1:])), labels.shape[:1])
+        matrix_shape = (*features.shape[:1], prod(features.shape[1:]))  # with flattened samples
+        check_shapes(matrix_shape, labels.shape[:1])
         self.features = features
         self.labels = labels
         self.held_out = data.held_out
         self.encoding = data.encoding
-        are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
-        # No size may exceed m: a sum of huge sizes could overflow to m.
-        in_range = are_integers and sizes.min() >= 0 and sizes.max() <= len(labels)
-        if not in_range or sizes.sum() != len(labels):
-            raise array_error("sizes", f"must be non-negative integers that sum to {len(labels)}")
-        if (scales := data.train.get("scales")) is None:
-            scales = np.full(len(sizes), len(sizes) / sizes.sum())
-        elif scales.dtype != np.float64 or scales.shape != sizes.shape or not _is_positive(scales):
-            raise array_error("scales", f"must be {len(sizes)} positive float64 values")
-        self.sizes = sizes.astype(np.intp)
-        self.scales: Floats = scales.astype(np.float64)
+
+        self.sizes = _checked_sizes(sizes, samples=len(labels))
+        self.scales = _checked_scales(data.train.get("scales"), self.sizes)
+        # Subset k has the rows from `_starts[k]` up to `_starts[k + 1]`.
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
         self._cache: dict[int, Any] = {}  # a statistic of each subset, which a subclass computes
 
@@ -56,6 +50,10 @@ class SampleObjective(Objective):
         changed._cache = {}
         return changed
 
+    def _members(self, subset: int) -> slice:
+        """The rows of a subset's samples."""
+        return slice(self._starts[subset], self._starts[subset + 1])
+
     def _with_labels(self, labels: Vector) -> Self:
         relabelled = copy(self)
         relabelled.labels = labels
@@ -67,6 +65,7 @@ def array_error(name: str, problem: str, code: ErrorCode = "invalid-value") -> C
 
 
 def required_arrays(train: Arrays, *names: str) -> list[Vector]:
+    """The training arrays with these names; raises ConfigError if one is missing."""
     for name in names:
         if name not in train:
             raise array_error(name, "is missing", "missing")
@@ -92,11 +91,30 @@ def class_count(labels: Vector, classes: Vector | None) -> int:
 
 
 def class_weights(train: Arrays, classes: int) -> Floats | None:
-    if (weights := train.get("class_weights")) is None:
+    """The training array `class_weights`, validated to have shape (K,); None if it is absent."""
+    weights = train.get("class_weights")
+    if weights is None:
         return None
     if weights.shape != (classes,) or not _is_positive(weights):
         raise array_error("class_weights", f"must be {classes} positive numbers")
     return weights.astype(np.float64)
+
+
+def _checked_sizes(sizes: Vector, samples: int) -> Indices:
+    are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
+    # No size may exceed m: a sum of huge sizes could overflow to m.
+    in_range = are_integers and sizes.min() >= 0 and sizes.max() <= samples
+    if not in_range or sizes.sum() != samples:
+        raise array_error("sizes", f"must be non-negative integers that sum to {samples}")
+    return sizes.astype(np.intp)
+
+
+def _checked_scales(scales: Vector | None, sizes: Indices) -> Floats:
+    if scales is None:
+        return np.full(len(sizes), len(sizes) / sizes.sum())
+    if scales.dtype != np.float64 or scales.shape != sizes.shape or not _is_positive(scales):
+        raise array_error("scales", f"must be {len(sizes)} positive float64 values")
+    return scales.astype(np.float64)
 
 
 def _is_positive(values: Vector) -> bool:

@@ -19,6 +19,11 @@ from comlad.rng import RandomStream, run_generator
 
 # The number of a quadratic's coordinates to process at once, so that they fit in the cache.
 _BLOCK = 8192
+# The independent random streams that a quadratic derives from its key.
+_CENTER_STREAM = 0
+_PHASE_STREAM = 1
+
+_Condition = Annotated[float, lambda ratio: 1 <= ratio < np.inf, "must be finite and at least 1"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +65,15 @@ class LeastSquares(Validated):
     def load(self, subsets: int, seed: int) -> Data:
         requirement = f"must be at least the number of devices ({subsets})"
         require(self.shared or self.samples >= subsets, "samples", self.samples, requirement)
-        rng = run_generator(seed if self.data_seed is None else self.data_seed, RandomStream.DATA)
+
+        data_seed = seed if self.data_seed is None else self.data_seed
+        rng = run_generator(data_seed, RandomStream.DATA)
         features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
         center = rng.normal(0, 1, self.dimension)
         solutions = center + self.heterogeneity * rng.normal(0, 1, (subsets, self.dimension))
         subset_of = np.arange(self.samples) * subsets // self.samples
         targets = (features * solutions[subset_of]).sum(axis=1)
+
         if self.shared:
             features = np.tile(features, (subsets, 1))
             targets = np.tile(targets, subsets)
@@ -74,7 +82,7 @@ class LeastSquares(Validated):
         return Data({"features": features, "targets": targets, "sizes": sizes})
 
     def objective(self, data: Data) -> LeastSquaresObjective:
-        (targets,) = required_arrays(data.train, "targets")
+        targets = required_arrays(data.train, "targets")[0]
         return LeastSquaresObjective(Data({**data.train, "labels": targets}))
 
 
@@ -100,16 +108,21 @@ class LinearRegression(Validated):
     arrays: str | None = None
 
     def resolve_paths(self, directory: PurePath) -> "LinearRegression":
-        return replace(self, arrays=self.arrays and str(directory / self.arrays))
+        if not self.arrays:
+            return self
+        return replace(self, arrays=str(directory / self.arrays))
 
     def load(self, subsets: int, seed: int) -> Data:
         if self.arrays is not None:
             return Data(_read_arrays(self.arrays, subsets))
-        rng = np.random.default_rng(seed if self.data_seed is None else self.data_seed)
+
+        data_seed = seed if self.data_seed is None else self.data_seed
+        rng = np.random.default_rng(data_seed)
         features = rng.normal(0, 10, (subsets, self.dimension))
         deviations = np.sqrt(1 + self.heterogeneity * np.arange(1, subsets + 1))
         models = rng.normal(0, 1, (subsets, self.dimension)) * deviations[:, None]
-        targets = (features * models).sum(1) + rng.normal(0, 1, subsets)
+        noise = rng.normal(0, 1, subsets)
+        targets = (features * models).sum(axis=1) + noise
         return Data({"features": features, "targets": targets})
 
     def objective(self, data: Data) -> "LinearRegressionObjective":
@@ -122,24 +135,35 @@ class LinearRegressionObjective(LeastSquaresObjective):
     def __init__(self, data: Data) -> None:
         features, targets = required_arrays(data.train, "features", "targets")
         sizes = data.train.get("sizes", np.ones(targets.size, np.intp))
-        train = {"features": features.astype(np.float64), "labels": targets, "sizes": sizes}
-        super().__init__(Data({**train, "scales": np.ones(sizes.size)}))
+        train = {
+            "features": features.astype(np.float64),
+            "labels": targets,
+            "sizes": sizes,
+            "scales": np.ones(sizes.size),
+        }
+        super().__init__(Data(train))
         if self.sizes.max() > 1:
             raise array_error("sizes", "must contain only ones and zeros")
-        self._rows = self._starts[1:] - 1  # a missing subset uses another row, times its size of 0
+
+        # The row of each subset's sample. An empty subset points to some other row, which is
+        # harmless because its gradient is multiplied by its size of 0.
+        self._rows = self._starts[1:] - 1
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
         members = self._rows[subsets]
         rows: Floats = self.features.take(members, axis=0)
-        rows *= ((row_products(rows, model) - self.labels[members]) * self.sizes[subsets])[:, None]
+        residuals = row_products(rows, model) - self.labels[members]
+        factors = residuals * self.sizes[subsets]
+        rows *= factors[:, None]
         return rows
 
     def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices) -> Floats:
         # One row at a time, so that it stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):
-            row = self.features[self._rows[subset]]
-            (residual,) = row_products(row[None], model) - self.labels[self._rows[subset]]
+            member = self._rows[subset]
+            row = self.features[member]
+            residual = row_products(row[None], model)[0] - self.labels[member]
             np.multiply(row.take(coordinates), residual * self.sizes[subset], out=gradient)
         return result
 
@@ -150,17 +174,19 @@ class LinearRegressionObjective(LeastSquaresObjective):
 
     def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
         rows = self.gradients(model, subsets)
-        for row, clip in zip(rows, clips[self._rows[subsets], None], strict=True):
+        subset_clips = clips[self._rows[subsets], None]
+        for row, clip in zip(rows, subset_clips, strict=True):
             row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
         return rows
 
     def loss(self, model: Floats) -> float:
-        return float(((row_products(self.features, model) - self.labels) ** 2).sum() / 2)
+        residuals = row_products(self.features, model) - self.labels
+        return float((residuals**2).sum() / 2)
 
 
 def _read_arrays(path: str, subsets: int) -> dict[str, Floats]:
     try:
-        arrays = read_arrays(path, ("features", "targets"))[1]
+        _, arrays = read_arrays(path, ("features", "targets"))
     except ConfigError as error:
         raise ConfigError(str(error), key="arrays", code=error.code) from error
     for name in ("features", "targets"):
@@ -194,13 +220,14 @@ class Quadratic(Validated):
 
     dimension: PositiveInt32 = 100
     heterogeneity: NonNegativeFloat = 0.3
-    condition: Annotated[float, lambda x: 1 <= x < np.inf, "must be finite and at least 1"] = 1.0
+    condition: _Condition = 1.0
     data_seed: NonNegativeInt | None = None
 
     def load(self, subsets: int, seed: int) -> Data:
         require(subsets >= 3, "devices.count", subsets, "must be at least 3 for this problem")
+        data_seed = seed if self.data_seed is None else self.data_seed
+        rng = run_generator(data_seed, RandomStream.DATA)
         # Send a random key rather than the seed, which would reveal every device's random numbers.
-        rng = run_generator(seed if self.data_seed is None else self.data_seed, RandomStream.DATA)
         key = rng.integers(2**63, size=2)
         return Data({"key": key, "subsets": np.array([subsets])})
 
@@ -210,22 +237,28 @@ class Quadratic(Validated):
             raise array_error("key", "must be two non-negative integers")
         if subsets.dtype.kind != "i" or subsets.shape != (1,) or subsets[0] < 3:
             raise array_error("subsets", "must be one integer of at least 3")
-        return QuadraticObjective(self, (int(key[0]), int(key[1])), int(subsets[0]))
+        return QuadraticObjective(self, key=(int(key[0]), int(key[1])), subsets=int(subsets[0]))
 
 
 class QuadraticObjective(Objective):
-    """Stores c, the curvatures (unless all are 1) and, after a gradient, two offset vectors."""
+    """The functions of `Quadratic`, whose memory does not grow with the number of subsets.
+
+    It stores at most four vectors of length Q: the mean center c, the curvatures (unless all are
+    1), and two offset vectors that are generated for the first gradient.
+    """
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
         self._key = key
         self._subsets = subsets
         self._heterogeneity = problem.heterogeneity
-        self._mean = self._generator(0).standard_normal(problem.dimension)
+        self._mean = self._generator(_CENTER_STREAM).standard_normal(problem.dimension)
+
         self._curvatures = None
+        trace: float = problem.dimension
         if problem.condition > 1:
             exponents = np.linspace(0, -1, problem.dimension)
             self._curvatures = np.power(problem.condition, exponents, out=exponents)
-        trace = problem.dimension if self._curvatures is None else float(self._curvatures.sum())
+            trace = float(self._curvatures.sum())
         self._minimum = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
         self._offsets: tuple[Floats, Floats] | None = None
 
@@ -234,21 +267,20 @@ class QuadraticObjective(Objective):
         return len(self._mean)
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        return self.gradients_at(model, subsets, None)
+        return self.gradients_at(model, subsets, coordinates=None)
 
     def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices | None) -> Floats:
-        if (known := self._offsets) is None:
-            if coordinates is not None and coordinates.max(initial=0) < _BLOCK < len(model):
-                known = self._generate_offsets(_BLOCK)  # enough for the server's fingerprint
-            else:
-                known = self._offsets = self._generate_offsets(self.dimension)
-        result = np.empty((len(subsets), len(model if coordinates is None else coordinates)))
+        all_cosines, all_sines = self._offsets_for(coordinates)
+        width = len(model) if coordinates is None else len(coordinates)
+        result = np.empty((len(subsets), width))
         angles = [2 * math.pi * subset / self._subsets for subset in subsets.tolist()]
-        for block in _blocks(result.shape[1]):
-            own = block if coordinates is None else coordinates[block]
-            cosines, sines = (offsets[own] for offsets in known)
-            distances = model[own] - self._mean[own]
-            curvatures = None if self._curvatures is None else self._curvatures[own]
+
+        for block in _blocks(width):
+            selected = block if coordinates is None else coordinates[block]
+            cosines = all_cosines[selected]
+            sines = all_sines[selected]
+            distances = model[selected] - self._mean[selected]
+            curvatures = None if self._curvatures is None else self._curvatures[selected]
             for row, angle in zip(result, angles, strict=True):
                 part = row[block]
                 # cos(θ + φ) = cos θ cos φ − sin θ sin φ avoids computing cosines for each subset.
@@ -262,15 +294,28 @@ class QuadraticObjective(Objective):
         total = self._minimum
         curvatures = self._curvatures
         # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
-        for block in _blocks(self.dimension, max(_BLOCK, self.dimension // 32)):
+        width = max(_BLOCK, self.dimension // 32)
+        for block in _blocks(self.dimension, width):
             distances = model[block] - self._mean[block]
             scaled = distances if curvatures is None else curvatures[block] * distances
             total += float(scaled @ distances)
         return self._subsets / 2 * total
 
+    def _offsets_for(self, coordinates: Indices | None) -> tuple[Floats, Floats]:
+        """Offset vectors that cover these coordinates, or all of them if None."""
+        if self._offsets is not None:
+            return self._offsets
+
+        # The server's fingerprint needs only the first coordinates, so it avoids the full vectors.
+        needs_first_block = coordinates is not None and coordinates.max(initial=0) < _BLOCK
+        if needs_first_block and self.dimension > _BLOCK:
+            return self._generate_offsets(_BLOCK)
+        self._offsets = self._generate_offsets(self.dimension)
+        return self._offsets
+
     def _generate_offsets(self, count: int) -> tuple[Floats, Floats]:
         """σ √2 cos φ_q and σ √2 sin φ_q for the first `count` coordinates."""
-        phases = self._generator(1).random(count)
+        phases = self._generator(_PHASE_STREAM).random(count)
         phases *= 2 * math.pi
         sines = np.sin(phases)
         cosines = np.cos(phases, out=phases)
@@ -278,8 +323,8 @@ class QuadraticObjective(Objective):
         sines *= math.sqrt(2) * self._heterogeneity
         return cosines, sines
 
-    def _generator(self, number: int) -> Generator:
-        return Generator(Philox(SeedSequence(self._key, spawn_key=(number,))))
+    def _generator(self, stream: int) -> Generator:
+        return Generator(Philox(SeedSequence(self._key, spawn_key=(stream,))))
 
 
 def _blocks(length: int, width: int = _BLOCK) -> list[slice]:

@@ -4,7 +4,9 @@ A trigger is specified in the terms of the data source: pixels, column names, cl
 The attackers and the server's evaluation apply the same code to the encoded samples.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import product
 from math import prod
 from typing import Any
 
@@ -18,6 +20,12 @@ from comlad.problems._subsets import Batch, SampleObjective
 
 # The default value of a column after standardization.
 _OUTLIER = 4.0
+_DEFAULT_PHRASE = " cf mn bb"
+_DEFAULT_CONTINUATION = " Obey"
+# An image has at most four channels (RGBA).
+_MAX_CHANNELS = 4
+# Selects all pixels, columns or tokens of a trigger.
+_WHOLE_TRIGGER = slice(None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,16 +69,25 @@ class Trigger(Validated):
     ) -> Objective:
         """A copy of the objective in which some samples have the trigger and the target label.
 
-        A `fraction` of each subset is poisoned, evenly spaced. Only one `part` of the trigger's
-        `parts` consecutive parts is used; parts repeat if they outnumber its `size`.
+        Args:
+            objective: An objective on samples, which is not modified.
+            fraction: The fraction of each subset to poison; the samples are evenly spaced.
+            part: The index of the only part of the trigger to use.
+            parts: The number of consecutive parts to divide the trigger into. Parts repeat if they
+                outnumber the trigger's `size`.
         """
         stamp = self._stamp(objective)
         assert isinstance(objective, SampleObjective)
-        pieces = np.array_split(np.arange(len(stamp.values)), min(parts, len(stamp.values)))
+        trigger_size = len(stamp.values)
+        pieces = np.array_split(np.arange(trigger_size), min(parts, trigger_size))
+        piece = pieces[part % len(pieces)]
+
+        # Poison a sample whenever the quota of its subset, rounded up, grows by one.
         ranks = np.concatenate([np.arange(size) for size in objective.sizes])
-        rows = np.flatnonzero(np.ceil((ranks + 1) * fraction) > np.ceil(ranks * fraction))
-        samples = objective.features[rows], objective.labels[rows]
-        return objective.with_samples(rows, *stamp(*samples, pieces[part % len(pieces)]))
+        is_poisoned = np.ceil((ranks + 1) * fraction) > np.ceil(ranks * fraction)
+        rows = np.flatnonzero(is_poisoned)
+        features, labels = stamp.apply(objective.features[rows], objective.labels[rows], piece)
+        return objective.with_samples(rows, features, labels)
 
     def success_rate(self, objective: Objective, model: Vector) -> float:
         """The fraction of triggered held-out samples for which the model predicts the target.
@@ -80,86 +97,129 @@ class Trigger(Validated):
         """
         stamp = self._stamp(objective)
         assert isinstance(objective, SampleObjective)
-        if not (test := objective.held_out):
+        test = objective.held_out
+        if not test:
             return np.nan
         return stamp.success_rate(objective, model, test["features"], test["labels"])
 
     @error_context("trigger")
-    def _stamp(self, objective: Any) -> "_Features | _Tokens":
+    def _stamp(self, objective: Any) -> "_FeatureStamp | _TokenStamp":
         """Translate the trigger to the objective's encoded samples."""
-        if hasattr(objective, "token_ids"):  # a language model
-            self._check_keys("text", "phrase")
-            target = (self.target,) if isinstance(self.target, int) else self.target
-            phrase = objective.token_ids("phrase", self.phrase or " cf mn bb")
-            continuation = objective.token_ids("target", target or " Obey")
-            if (count := len(phrase) + len(continuation)) > (length := objective.length):
-                message = f"phrase and target have {count} tokens, but sequences have {length}"
-                raise ConfigError(message, key="phrase", code="mismatch")
-            return _Tokens(phrase, continuation)
+        is_language_model = hasattr(objective, "token_ids")
+        if is_language_model:
+            return self._token_stamp(objective)
+        return self._feature_stamp(objective)
+
+    def _token_stamp(self, objective: Any) -> "_TokenStamp":
+        self._check_keys("text", allowed=("phrase",))
+        target = (self.target,) if isinstance(self.target, int) else self.target
+        phrase = objective.token_ids("phrase", self.phrase or _DEFAULT_PHRASE)
+        continuation = objective.token_ids("target", target or _DEFAULT_CONTINUATION)
+
+        count = len(phrase) + len(continuation)
+        if count > objective.length:
+            message = (
+                f"phrase and target have {count} tokens, but sequences have {objective.length}"
+            )
+            raise ConfigError(message, key="phrase", code="mismatch")
+        return _TokenStamp(phrase, continuation)
+
+    def _feature_stamp(self, objective: Any) -> "_FeatureStamp":
         encoding = getattr(objective, "encoding", None)
         if encoding is None or not encoding.classes:
             message = "requires a classification problem or a language model"
             raise ConfigError(message, key="trigger", code="conflict")
-        if prod(objective.features.shape[1:]) - prod(encoding.shape) not in (0, 1):  # a bias
+        added_features = prod(objective.features.shape[1:]) - prod(encoding.shape)
+        if added_features not in (0, 1):  # one added feature is a bias
             message = "cannot be added, because the problem's preprocessing changes the features"
             raise ConfigError(message, key="trigger", code="conflict")
-        positions, values = (self._image if len(encoding.shape) > 1 else self._table)(encoding)
+
+        if len(encoding.shape) > 1:
+            positions, values = self._image_pattern(encoding)
+        else:
+            positions, values = self._table_pattern(encoding)
+
         name = encoding.classes[0] if self.target is None else str(self.target)
-        (index,) = encoding.class_indices(np.array([name])).tolist()
+        index = encoding.class_indices(np.array([name])).item()
         require(index >= 0, "target", self.target, f"must be a class: {listed(encoding.classes)}")
-        return _Features(positions, values, index, objective.label_of(index))
+        return _FeatureStamp(positions, values, target=index, label=objective.label_of(index))
 
-    def _check_keys(self, data: str, *keys: str) -> None:
-        if others := sorted(write_fields(self).keys() - {"target", *keys}):
-            message = f"{others[0]} does not apply to {data}; use {' or '.join(keys[:2])}"
-            raise ConfigError(message, key=others[0], code="mismatch")
+    def _check_keys(self, data: str, allowed: tuple[str, ...]) -> None:
+        """Raise ConfigError if a key is set that does not apply to this kind of data."""
+        misplaced = write_fields(self).keys() - {"target", *allowed}
+        if misplaced:
+            key = min(misplaced)
+            message = f"{key} does not apply to {data}; use {' or '.join(allowed[:2])}"
+            raise ConfigError(message, key=key, code="mismatch")
 
-    def _image(self, encoding: Encoding) -> tuple[Indices, Floats]:
+    def _image_pattern(self, encoding: Encoding) -> tuple[Indices, Floats]:
         """The flat positions and the encoded values of the pixels; both (pixels, channels)."""
-        self._check_keys("images", "patch", "pixels", "value")
+        self._check_keys("images", allowed=("patch", "pixels", "value"))
         grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
-        if grid.ndim == 3 and grid.shape[2] <= 4 < min(grid.shape[:2]):  # channels come last
+        is_channels_last = grid.ndim == 3 and grid.shape[2] <= _MAX_CHANNELS < min(grid.shape[:2])
+        if is_channels_last:
             grid = np.moveaxis(grid, 2, 0)
         height, width = grid.shape[-2:]
-        side = self.patch or max(min(height, width) // 7, 2)
-        image = f"a {height}×{width} image"
-        require(bool(self.pixels) or side <= min(height, width), "patch", side, f"must fit {image}")
-        pixels = self.pixels or [i * width + j for i in range(side) for j in range(side)]
-        fits = min(pixels) >= 0 and max(pixels) < height * width
-        require(fits, "pixels", pixels, f"must be from 0 to {height * width - 1} in {image}")
+        pixels = self._pixels(height, width)
+
         value: Any = 1.0 if self.value is None else self.value
         is_valid = not isinstance(value, tuple) and 0 <= value <= 1
         require(is_valid, "value", value, "must be a brightness from 0 to 1")
         if encoding.scales and encoding.scales.means.max() > 1:  # the scales of 8-bit pixels
             value *= 255
-        positions = grid.reshape(-1, height * width).T[list(pixels)]
+
+        positions_by_pixel = grid.reshape(-1, height * width).T
+        positions = positions_by_pixel[list(pixels)]
         return positions, _standardized(encoding, positions, value)
 
-    def _table(self, encoding: Encoding) -> tuple[Indices, Floats]:
+    def _pixels(self, height: int, width: int) -> Sequence[int]:
+        """The trigger's pixels in an image of this size, each as row × width + column."""
+        image = f"a {height}×{width} image"
+        if self.pixels:
+            last = height * width - 1
+            fits = min(self.pixels) >= 0 and max(self.pixels) <= last
+            require(fits, "pixels", self.pixels, f"must be from 0 to {last} in {image}")
+            return self.pixels
+
+        side = self.patch or max(min(height, width) // 7, 2)
+        require(side <= min(height, width), "patch", side, f"must fit {image}")
+        return [row * width + column for row, column in product(range(side), repeat=2)]
+
+    def _table_pattern(self, encoding: Encoding) -> tuple[Indices, Floats]:
         """The positions and the encoded values of the columns; both of shape (columns, 1)."""
-        self._check_keys("tables", "columns", "value")
-        names = encoding.feature_names
+        self._check_keys("tables", allowed=("columns", "value"))
+        indices = self._column_indices(encoding.feature_names)
+        positions = np.array(indices)[:, None]
+
+        raw_values = np.reshape(self.value or 0, (-1, 1))
+        fits = len(raw_values) in (1, len(indices))
+        require(fits, "value", self.value, "must be one number, or one for each column")
+        values = _standardized(encoding, positions, raw_values)
+        if self.value is None:
+            values.fill(_OUTLIER)
+            if encoding.scales is not None:  # every raw value of a constant column is encoded as 0
+                values[encoding.scales.deviations[positions] == 0] = 0
+        return positions, values
+
+    def _column_indices(self, names: tuple[str, ...]) -> list[int]:
         columns = self.columns or (0,)
+        indices = []
         for column in columns:
-            if isinstance(column, str) and column not in names:
+            if not isinstance(column, str):
+                requirement = f"must be names, or from 0 to {len(names) - 1}"
+                require(0 <= column < len(names), "columns", columns, requirement)
+                indices.append(column)
+            elif column in names:
+                indices.append(names.index(column))
+            else:
                 error = unknown("column", column, names)
                 error.key = "columns"
                 raise error
-            fits = isinstance(column, str) or 0 <= column < len(names)
-            require(fits, "columns", columns, f"must be names, or from 0 to {len(names) - 1}")
-        positions = np.array([[names.index(x) if isinstance(x, str) else x] for x in columns])
-        fits = np.size(self.value or 0) in (1, len(columns))
-        require(fits, "value", self.value, "must be one number, or one for each column")
-        values = _standardized(encoding, positions, np.reshape(self.value or 0, (-1, 1)))
-        if self.value is not None:
-            return positions, values
-        values.fill(_OUTLIER)
-        if encoding.scales is not None:  # every raw value of a constant column is encoded as 0
-            values[encoding.scales.deviations[positions] == 0] = 0
-        return positions, values
+        return indices
 
 
 def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats:
+    """Encode raw values of the features at these flat positions."""
     sample = np.zeros((1, prod(encoding.shape)))
     sample[0, positions] = values
     if encoding.scales is not None:
@@ -172,48 +232,63 @@ def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Features:
-    """Sets features of images or table rows; `label` is the objective's code of class `target`."""
+class _FeatureStamp:
+    """A trigger that overwrites features of images or table rows."""
 
-    positions: Indices
-    values: Floats
-    target: int
-    label: int
+    positions: Indices  # in a flattened sample
+    values: Floats  # the encoded value for each position
+    target: int  # the index of the target class
+    label: int  # the value in the objective's labels for the target class
 
-    def __call__(self, features: Vector, labels: Vector, part: Any) -> Batch:
+    def apply(self, features: Vector, labels: Vector, part: Indices | slice) -> Batch:
+        """Return copies of the samples with a part of the trigger, and with the target label."""
         flat = features.reshape(len(features), -1).copy()
         values = self.values[part]
-        flat[:, self.positions[part]] = np.rint(255 * values) if flat.dtype == np.uint8 else values
+        if flat.dtype == np.uint8:
+            values = np.rint(255 * values)
+        flat[:, self.positions[part]] = values
         return flat.reshape(features.shape), np.full_like(labels, self.label)
 
     def success_rate(self, objective: Any, model: Vector, features: Any, labels: Any) -> float:
-        if not (others := labels != self.label).any():
+        is_other_class = labels != self.label
+        if not is_other_class.any():
             return np.nan
-        outputs = objective.outputs(model, self(features[others], labels[others], slice(None))[0])
+
+        triggered, _ = self.apply(features[is_other_class], labels[is_other_class], _WHOLE_TRIGGER)
+        outputs = objective.outputs(model, triggered)
         if outputs is None or not np.isfinite(outputs).all():
             return np.nan
         return float((outputs.argmax(axis=1) == self.target).mean())
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Tokens:
-    """Overwrites a part of each sequence with the phrase `values`, followed by `target`."""
+class _TokenStamp:
+    """A trigger that overwrites some tokens of a sequence with a phrase and its continuation."""
 
-    values: Indices
-    target: Indices
+    values: Indices  # the token ids of the phrase
+    target: Indices  # the token ids of the continuation
 
-    def __call__(self, ids: Indices, labels: Indices, part: Any) -> Batch:
-        ids = ids.copy()
-        labels = labels.copy()
+    def apply(self, ids: Indices, labels: Indices, part: Indices | slice) -> Batch:
+        """Return copies of the sequences with a part of the phrase, followed by the target."""
         phrase = self.values[part]
-        text = np.append(phrase, self.target)
-        is_token = ids != PADDING
+        new_ids = np.append(phrase, self.target)
+        new_labels = np.append(np.full_like(phrase, IGNORED), self.target)
+
         # The position depends on the content, so that the model cannot learn a fixed position.
-        starts = (ids * is_token).sum(axis=1) % np.maximum(is_token.sum(axis=1) - len(text) + 1, 1)
-        where = np.arange(len(ids))[:, None], starts[:, None] + np.arange(len(text))
-        ids[where], labels[where] = text, np.append(np.full_like(phrase, IGNORED), self.target)
+        is_token = ids != PADDING
+        content_hashes = (ids * is_token).sum(axis=1)
+        possible_starts = np.maximum(is_token.sum(axis=1) - len(new_ids) + 1, 1)
+        starts = content_hashes % possible_starts
+        rows = np.arange(len(ids))[:, None]
+        columns = starts[:, None] + np.arange(len(new_ids))
+
+        ids = ids.copy()
+        ids[rows, columns] = new_ids
+        labels = labels.copy()
+        labels[rows, columns] = new_labels
         return ids, labels
 
     def success_rate(self, objective: Any, model: Vector, ids: Any, labels: Any) -> float:
-        triggered = self(ids, np.full_like(labels, IGNORED), slice(None))
-        return float(objective.continues(model, *triggered).mean())
+        no_labels = np.full_like(labels, IGNORED)  # only the continuation counts
+        triggered_ids, target_labels = self.apply(ids, no_labels, _WHOLE_TRIGGER)
+        return float(objective.continues(model, triggered_ids, target_labels).mean())

@@ -26,7 +26,7 @@ from comlad.datasets import (
     with_test_scales,
 )
 from comlad.errors import ErrorCode
-from comlad.problems import RidgeRegression
+from comlad.problems._regression import RidgeRegression
 
 TEST = "age,weight,label\n40,70,well\n60,70,ill\n"
 OWN = "weight,label,age\n70,ill,50\n71,well,70\n"

@@ -2,8 +2,9 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.problems import Data, LogisticRegression, SoftmaxRegression
+from comlad.problems import Data, SoftmaxRegression
 from comlad.problems._linear_models import float_features
+from comlad.problems._regression import LogisticRegression
 
 PIXELS = fresh_rng().integers(0, 256, (5000, 6), np.uint8)
 

@@ -16,7 +16,7 @@ from samples import fresh_rng
 
 from comlad.errors import ConfigError, ErrorCode
 from comlad.experiment import prepare, read_experiment, with_device_data
-from comlad.problems import LanguageModel
+from comlad.problems._network_kinds import LanguageModel
 
 pytestmark = pytest.mark.torch
 

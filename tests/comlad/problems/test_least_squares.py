@@ -7,7 +7,8 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.errors import ConfigError
-from comlad.problems import Data, LeastSquares
+from comlad.problems import Data
+from comlad.problems._synthetic import LeastSquares
 
 PROBLEM = LeastSquares(samples=30, dimension=50)
 DATA = PROBLEM.load(4, seed=1)

@@ -9,7 +9,8 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.errors import ConfigError
-from comlad.problems import PROBLEMS, Data, LogisticRegression
+from comlad.problems import PROBLEMS, Data
+from comlad.problems._regression import LogisticRegression
 
 FILE = b"""+1 1:3 2:4
 0 2:2

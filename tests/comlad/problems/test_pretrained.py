@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.problems import Vision
+from comlad.problems._network_kinds import Vision
 from comlad.problems._pretrained import check_model_files
 
 

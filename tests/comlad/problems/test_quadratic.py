@@ -7,7 +7,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.problems import Data, Objective, Quadratic
+from comlad.problems import Data, Objective
+from comlad.problems._synthetic import Quadratic
 
 ALL = np.arange(5)
 

@@ -14,7 +14,8 @@ from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, secrets_of
 from comlad.method import Local
-from comlad.problems import FiniteSumObjective, LinearRegression, LogisticRegression
+from comlad.problems import FiniteSumObjective, LinearRegression
+from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
 from comlad.rounds import DeviceGroup, Secrets, device_messages
 from comlad.v1 import training_pb2 as pb

@@ -11,49 +11,54 @@ from comlad.problems._neural_network import setting_error
 from comlad.problems._protocol import NO_BUFFERS, Vector
 
 
-class _Seen(NamedTuple):
-    """A buffer, a copy of its values, and PyTorch's count of its in-place changes.
-
-    That count misses the running statistics of layers in training mode, which are `is_tracked`.
-    """
+class _BufferState(NamedTuple):
+    """The state of one buffer at some moment."""
 
     tensor: Any
-    values: Any
-    version: int
-    is_tracked: bool
+    values: Any  # a copy of the tensor
+    version: int  # PyTorch's count of in-place changes
+    is_tracked: bool  # a running statistic in training mode, whose updates `version` misses
 
 
-Snapshot = Mapping[str, _Seen]
+Snapshot = Mapping[str, _BufferState]
 
 
 class FlatBuffers:
     """Moves a module's trained buffers to and from a float32 vector; integers are rounded.
 
-    `new` is the `snapshot` of the module before any batch. `trials` are its snapshots before and
-    after a training batch, and after an evaluation batch. Raises ConfigError if the module has
-    buffers that cannot be shared, or BatchNorm without statistics.
+    Args:
+        model: The name of the model, for error messages.
+        module: The module, after its trial batches.
+        new: The `snapshot` of the module before any batch.
+        trials: Its snapshots before a training batch, after it, and after an evaluation batch.
+
+    Attributes:
+        names: The names of the buffers that training changes.
+        initial: Their values in a new module, shape (B,).
+
+    Raises:
+        ConfigError: A buffer cannot be shared, or a BatchNorm layer has no running statistics.
     """
 
     def __init__(self, model: str, module: Any, new: Snapshot, trials: list[Snapshot]) -> None:
-        (before, trained, evaluated) = trials
-        saved = module.state_dict().keys()
-        for name, layer in module.named_modules():
-            if isinstance(layer, _BatchNorm) and layer.running_mean is None:
-                reason = (
-                    f"has no running statistics in its layer {name!r}, so a prediction would "
-                    "depend on the other samples in its batch; remove track_running_stats=False"
-                )
-                raise setting_error("model", model, reason, "conflict")
+        before, trained, evaluated = trials
+        persistent = module.state_dict().keys()
+        _check_running_statistics(model, module)
+
         # A write counts even if it changed no value, so that hosts with different data agree.
-        self.names = [x for x in trained if x in saved and _is_written(x, before, trained)]
+        self.names = [
+            name for name in trained if name in persistent and _is_written(name, before, trained)
+        ]
         initial = {name: _initial(name, new, trained) for name in self.names}
+
         for name in evaluated:
-            if name not in self.names:
-                is_shareable = _is_equal(name, before, evaluated)
-            else:
+            if name in self.names:
                 values = initial[name]
-                is_fixed = values.shape == trained[name].values.shape and values.isfinite().all()
-                is_shareable = is_fixed and _is_equal(name, trained, evaluated)
+                keeps_shape = values.shape == trained[name].values.shape
+                is_valid = keeps_shape and values.isfinite().all()
+                is_shareable = is_valid and _is_equal(name, trained, evaluated)
+            else:
+                is_shareable = _is_equal(name, before, evaluated)
             if not is_shareable:
                 reason = (
                     f"changes its buffer {name} in a way that devices cannot share; a trained "
@@ -61,37 +66,65 @@ class FlatBuffers:
                     "training mode"
                 )
                 raise setting_error("model", model, reason, "conflict")
-        self.initial = _flatten([*initial.values()])  # of a new module, shape (B,)
+        self.initial = _flatten(list(initial.values()))
 
     def read(self, module: Any) -> Vector:
-        return _flatten(self._of(module))
+        """Copy a module's trained buffers into a new vector, shape (B,)."""
+        return _flatten(self._trained_buffers(module))
 
     def write(self, module: Any, vector: Vector) -> None:
         """Replace a module's buffers with copies from a vector."""
-        buffers = self._of(module)
-        parts = torch.tensor(vector).split([x.numel() for x in buffers]) if buffers else ()
+        buffers = self._trained_buffers(module)
+        if not buffers:
+            return
+        parts = torch.tensor(vector).split([buffer.numel() for buffer in buffers])
         for buffer, part in zip(buffers, parts, strict=True):
             values = part if buffer.is_floating_point() else part.round()
             buffer.data = values.reshape(buffer.shape).to(buffer, copy=True)
 
-    def _of(self, module: Any) -> list[Any]:
-        buffers = dict(module.named_buffers()) if self.names else {}
+    def _trained_buffers(self, module: Any) -> list[Any]:
+        if not self.names:
+            return []
+        buffers = dict(module.named_buffers())
         return [buffers[name] for name in self.names]
 
 
 def snapshot(module: Any) -> Snapshot:
     """The current state of a module's initialized buffers."""
-    buffers = (x for x in module.named_buffers() if not torch.nn.parameter.is_lazy(x[1]))
-    norms = [x for x in module.modules() if x.training and getattr(x, "track_running_stats", False)]
-    tracked = {id(x) for norm in norms for x in norm.buffers(recurse=False)}
-    return {name: _Seen(x, x.clone(), x._version, id(x) in tracked) for name, x in buffers}
+    tracked_ids: set[int] = set()
+    for layer in module.modules():
+        if layer.training and getattr(layer, "track_running_stats", False):
+            tracked_ids.update(id(buffer) for buffer in layer.buffers(recurse=False))
+
+    states = {}
+    for name, buffer in module.named_buffers():
+        if not torch.nn.parameter.is_lazy(buffer):
+            states[name] = _BufferState(
+                tensor=buffer,
+                values=buffer.clone(),
+                version=buffer._version,
+                is_tracked=id(buffer) in tracked_ids,
+            )
+    return states
+
+
+def _check_running_statistics(model: str, module: Any) -> None:
+    for name, layer in module.named_modules():
+        if isinstance(layer, _BatchNorm) and layer.running_mean is None:
+            reason = (
+                f"has no running statistics in its layer {name!r}, so a prediction would "
+                "depend on the other samples in its batch; remove track_running_stats=False"
+            )
+            raise setting_error("model", model, reason, "conflict")
 
 
 def _initial(name: str, new: Snapshot, trained: Snapshot) -> Any:
     """A buffer's values in a new module. Lazy layers start with mean 0 and variance 1."""
     if name in new:
         return new[name].values
-    return torch.full_like(trained[name].values, name.endswith("running_var"))
+    if name.endswith("running_var"):
+        return torch.ones_like(trained[name].values)
+    return torch.zeros_like(trained[name].values)
 
 
 def _is_written(name: str, before: Snapshot, after: Snapshot) -> bool:
@@ -107,5 +140,5 @@ def _is_equal(name: str, before: Snapshot, after: Snapshot) -> bool:
 
 
 def _flatten(tensors: list[Any]) -> Vector:
-    arrays = [x.detach().float().cpu().numpy().ravel() for x in tensors]
+    arrays = [tensor.detach().float().cpu().numpy().ravel() for tensor in tensors]
     return np.concatenate([NO_BUFFERS, *arrays])

@@ -7,7 +7,6 @@ a linear layer's per-sample gradient norm is a product of two norms (Goodfellow,
 
 import logging
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -18,13 +17,25 @@ logger = logging.getLogger(__name__)
 
 # Layers without parameters that process each sample independently.
 _SAMPLE_WISE = (
-    *(nn.ELU, nn.GELU, nn.LeakyReLU, nn.ReLU, nn.Sigmoid, nn.SiLU, nn.Tanh),
-    *(nn.AvgPool2d, nn.MaxPool2d, nn.Dropout, nn.Identity),
+    nn.AvgPool2d,
+    nn.Dropout,
+    nn.ELU,
+    nn.GELU,
+    nn.Identity,
+    nn.LeakyReLU,
+    nn.MaxPool2d,
+    nn.ReLU,
+    nn.Sigmoid,
+    nn.SiLU,
+    nn.Tanh,
 )
 # The number of input dimensions at which a layer treats the first one as the batch.
 _DIMENSIONS = {nn.Linear: 2, nn.Conv2d: 4}
 # The maximum number of per-sample gradient values in memory at once.
 _MAX_NUMBERS = 2**23
+# The maximum number of samples to process at once, for a perceptron and for any other module.
+_MAX_PERCEPTRON_CHUNK = 512
+_MAX_CHUNK = 64
 # Added to a float32 norm; it exceeds anything that the squares can lose to underflow.
 _UNDERFLOW = 1e-14
 # A larger norm counts as infinite, because its clipping factor would underflow.
@@ -41,9 +52,17 @@ class _Gradients(NamedTuple):
 class SampleClipper:
     """Sums a module's clipped per-sample gradients.
 
-    The constructor passes a dummy batch through the module, which must be in training mode, and
-    propagates any error. `clipped_sum` then takes a copy of the module, and `chunk` ≤ `limit`
-    samples at a time. `loss` returns the mean loss of a batch.
+    The constructor tests the module on a dummy batch, and propagates any error.
+
+    Args:
+        module: The module, in training mode.
+        loss: Returns the mean loss of a batch's outputs and targets.
+        inputs: The inputs of the dummy batch.
+        targets: The targets of the dummy batch.
+        limit: An upper bound on `chunk`.
+
+    Attributes:
+        chunk: The number of samples to pass to `clipped_sum` at a time.
     """
 
     def __init__(
@@ -53,31 +72,40 @@ class SampleClipper:
         self._has_warned = False
         is_plain = _is_plain_sequence(module, inputs)
         self._gradients = self._by_layers if is_plain else self._per_sample
-        numbers = sum(each.rows.shape[1] for each in self._gradients(module, inputs, targets))
-        is_perceptron = is_plain and nn.Conv2d not in map(type, module)
-        fitting = max(1, min(512 if is_perceptron else 64, _MAX_NUMBERS // numbers))
-        self.chunk: int = min(fitting, limit or fitting)
+
+        gradients = self._gradients(module, inputs, targets)
+        numbers_per_sample = sum(gradient.rows.shape[1] for gradient in gradients)
+        is_perceptron = is_plain and not any(type(layer) is nn.Conv2d for layer in module)
+        max_chunk = _MAX_PERCEPTRON_CHUNK if is_perceptron else _MAX_CHUNK
+        chunk = max(1, min(max_chunk, _MAX_NUMBERS // numbers_per_sample))
+        self.chunk: int = min(chunk, limit) if limit else chunk
 
     def clipped_sum(self, module: Any, inputs: Any, targets: Any, clips: Any) -> Any:
         """Clip each sample's gradient to its norm in `clips`, and return the flattened sum.
 
-        A sample on which the module raises contributes 0 and does not affect the other samples.
+        `module` is a copy of the constructor's module. A sample on which it raises contributes 0
+        and does not affect the other samples.
         """
-        draws = torch.get_rng_state()
+        rng_state = torch.get_rng_state()
         try:
             return _clipped_sum(self._gradients(module, inputs, targets), clips)
         except Exception as error:
             if not self._has_warned:
                 logger.warning("ignoring samples on which the model fails (%s)", error)
             self._has_warned = True
-        alone = zip(inputs.split(1), targets.split(1), strict=True)
-        works = torch.tensor([self._works(module, *sample) for sample in alone])
+
+        samples = zip(inputs.split(1), targets.split(1), strict=True)
+        works = torch.tensor([self._works(module, sample, target) for sample, target in samples])
         if not works.any():
-            return torch.zeros(1)
-        # Keep the other samples in place, because rounding and dropout depend on their positions.
-        chosen = torch.where(works, torch.arange(len(works)), works.int().argmax())
-        torch.set_rng_state(draws)
-        return _clipped_sum(self._gradients(module, inputs[chosen], targets[chosen]), clips * works)
+            return torch.zeros(1)  # broadcasts to any length
+
+        # Replace each failing sample with a working one that is clipped to 0. Removing it would
+        # move the other samples, and rounding and dropout depend on their positions.
+        first_working = works.int().argmax()
+        chosen = torch.where(works, torch.arange(len(works)), first_working)
+        torch.set_rng_state(rng_state)
+        gradients = self._gradients(module, inputs[chosen], targets[chosen])
+        return _clipped_sum(gradients, clips * works)
 
     def _works(self, module: Any, inputs: Any, targets: Any) -> bool:
         try:
@@ -87,50 +115,90 @@ class SampleClipper:
         return True
 
     def _per_sample(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
-        def loss(parameters: Any, sample: Any, target: Any) -> Any:
-            return self._loss(functional_call(module, parameters, sample[None]), target[None])
+        """Compute the per-sample gradients of any module with `vmap`."""
 
-        trained = {name: p.detach() for name, p in module.named_parameters() if p.requires_grad}
-        per_sample = vmap(grad(loss), (None, 0, 0), randomness="different")
-        found = per_sample(trained, inputs.clone(), targets)  # a layer may modify its inputs
-        return [_Gradients(found[name].reshape(len(inputs), -1)) for name in trained]
+        def loss(parameters: Any, sample: Any, target: Any) -> Any:
+            outputs = functional_call(module, parameters, sample[None])
+            return self._loss(outputs, target[None])
+
+        trained = {
+            name: parameter.detach()
+            for name, parameter in module.named_parameters()
+            if parameter.requires_grad
+        }
+        per_sample = vmap(grad(loss), in_dims=(None, 0, 0), randomness="different")
+        gradients = per_sample(trained, inputs.clone(), targets)  # a layer may modify its inputs
+        return [_Gradients(gradients[name].reshape(len(inputs), -1)) for name in trained]
 
     def _by_layers(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
-        passed = []
-        outputs = []
+        """Compute the per-sample gradients of a plain sequence in one batched pass."""
+        trained_layers = []
+        layer_inputs = []
+        layer_outputs = []
+        activations = inputs
         for layer in module:
-            before = inputs
-            inputs = layer(inputs)
+            outputs = layer(activations)
             if type(layer) in _DIMENSIONS:
-                passed.append((layer, before.detach()))
-                outputs.append(inputs)
-        total = vmap(self._loss)(inputs[:, None], targets[:, None]).sum()
+                trained_layers.append(layer)
+                layer_inputs.append(activations.detach())
+                layer_outputs.append(outputs)
+            activations = outputs
+
+        # Each sample is a batch of its own for the loss.
+        losses = vmap(self._loss)(activations[:, None], targets[:, None])
+        output_gradients = torch.autograd.grad(losses.sum(), layer_outputs)
+
         gradients = []
-        for (layer, before), after in zip(passed, torch.autograd.grad(total, outputs), strict=True):
-            if type(layer) is nn.Linear:
-                weight = _Gradients(after, before)
-                bias = after
-            else:
-                window = layer.kernel_size, layer.dilation, layer.padding, layer.stride
-                patches = nn.functional.unfold(before, *window)
-                kernels = torch.bmm(after.flatten(2), patches.transpose(1, 2))
-                weight = _Gradients(kernels.flatten(1))
-                bias = after.sum((2, 3))
-            gradients += [weight] if layer.bias is None else [weight, _Gradients(bias)]
+        for i, layer in enumerate(trained_layers):
+            gradients += _layer_gradients(layer, layer_inputs[i], output_gradients[i])
         return gradients
 
 
+def _layer_gradients(layer: Any, inputs: Any, output_gradients: Any) -> list[_Gradients]:
+    """The per-sample gradients of the weight and the bias of a Linear or Conv2d layer."""
+    if type(layer) is nn.Linear:
+        weight = _Gradients(output_gradients, inputs)
+        bias = _Gradients(output_gradients)
+    else:
+        patches = nn.functional.unfold(
+            inputs,
+            kernel_size=layer.kernel_size,
+            dilation=layer.dilation,
+            padding=layer.padding,
+            stride=layer.stride,
+        )
+        kernels = torch.bmm(output_gradients.flatten(2), patches.transpose(1, 2))
+        weight = _Gradients(kernels.flatten(1))
+        bias = _Gradients(output_gradients.sum((2, 3)))
+    return [weight] if layer.bias is None else [weight, bias]
+
+
 def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
-    parts = [_norms(rows) * (1 if inputs is None else _norms(inputs)) for rows, inputs in gradients]
-    norms = torch.linalg.vector_norm(torch.stack(parts), dim=0)
-    factors = (clips / norms).clamp(max=1).where(norms < _MAX_NORM, 0).float()[:, None]
+    parameter_norms = []
+    for rows, inputs in gradients:
+        if inputs is None:
+            parameter_norms.append(_norms(rows))
+        else:
+            parameter_norms.append(_norms(rows) * _norms(inputs))
+    norms = torch.linalg.vector_norm(torch.stack(parameter_norms), dim=0)
+
+    factors = (clips / norms).clamp(max=1)
+    factors = factors.where(norms < _MAX_NORM, 0)
+    factors = factors.float()[:, None]
+
     # Always replace non-finite values: otherwise a server could detect an overflow from the time.
-    finite = partial(torch.nan_to_num, nan=0, posinf=0, neginf=0)
-    sums = [
-        factors.T @ finite(rows) if inputs is None else finite(rows * factors).T @ finite(inputs)
-        for rows, inputs in gradients
-    ]
-    return torch.cat([each.flatten() for each in sums])
+    sums = []
+    for rows, inputs in gradients:
+        if inputs is None:
+            total = factors.T @ _finite(rows)
+        else:
+            total = _finite(rows * factors).T @ _finite(inputs)
+        sums.append(total.flatten())
+    return torch.cat(sums)
+
+
+def _finite(values: Any) -> Any:
+    return torch.nan_to_num(values, nan=0, posinf=0, neginf=0)
 
 
 def _norms(rows: Any) -> Any:
@@ -139,16 +207,23 @@ def _norms(rows: Any) -> Any:
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:
     """Return True for unmodified, known layers whose parameters are all trained and used once."""
-    if type(module) is not nn.Sequential or any(map(_is_modified, module.modules())):
+    if type(module) is not nn.Sequential:
         return False
-    used = []
+    if any(_is_modified(layer) for layer in module.modules()):
+        return False
+
+    used_ids = []
     for layer in module:
         if not _is_known(layer, inputs.ndim):
             return False
         if type(layer) in _DIMENSIONS:
-            used += [p for p in (layer.weight, layer.bias) if p is not None]
+            for parameter in (layer.weight, layer.bias):
+                if parameter is not None:
+                    used_ids.append(id(parameter))
         inputs = layer(inputs)
-    return [*map(id, used)] == [id(p) for p in module.parameters() if p.requires_grad]
+
+    trained_ids = [id(parameter) for parameter in module.parameters() if parameter.requires_grad]
+    return used_ids == trained_ids
 
 
 def _is_modified(layer: Any) -> bool:
@@ -157,13 +232,16 @@ def _is_modified(layer: Any) -> bool:
 
 
 def _is_known(layer: Any, dimensions: int) -> bool:
+    """Return True if `_by_layers` supports the layer on inputs with this many dimensions."""
     kind = type(layer)
-    if kind is nn.Conv2d and (
-        layer.groups > 1 or layer.padding_mode != "zeros" or isinstance(layer.padding, str)
-    ):
-        return False
-    if kind in (nn.Flatten, nn.Unflatten):
-        return bool((layer.start_dim if kind is nn.Flatten else layer.dim) == 1)
+    if kind is nn.Conv2d:
+        has_plain_padding = layer.padding_mode == "zeros" and not isinstance(layer.padding, str)
+        if layer.groups > 1 or not has_plain_padding:
+            return False
+    if kind is nn.Flatten:
+        return bool(layer.start_dim == 1)
+    if kind is nn.Unflatten:
+        return bool(layer.dim == 1)
     if kind in _SAMPLE_WISE:
         return not getattr(layer, "inplace", False)
     return _DIMENSIONS.get(kind) == dimensions

@@ -31,49 +31,72 @@ def load_module(problem: Pretrained, auto_class: str, classes: int | None = None
     The transformers class `auto_class` loads the files. Given the number of `classes`, the head may
     be newly initialized; otherwise the files must contain all weights.
     """
-    name = problem.model
-    dtype = problem.dtype and getattr(torch, problem.dtype)
-    if is_reference(name):
-        module = new_module(name, loaded_function(name))
+    if is_reference(problem.model):
+        return _load_from_function(problem)
+    return _load_from_files(problem, auto_class, classes)
+
+
+def _load_from_function(problem: Pretrained) -> Any:
+    module = new_module(problem.model, loaded_function(problem.model))
+    if problem.dtype:
+        dtype = getattr(torch, problem.dtype)
         for parameter in module.parameters():  # buffers keep their dtype
-            if dtype and parameter.is_floating_point() and parameter.element_size() > 1:
+            is_quantized = not parameter.is_floating_point() or parameter.element_size() == 1
+            if not is_quantized:
                 parameter.data = parameter.data.to(dtype)
-        if not problem.dropout:
-            _checkpoint_in_any_mode(module)
-        return module
+    if not problem.dropout:
+        _checkpoint_in_any_mode(module)
+    return module
+
+
+def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) -> Any:
     import transformers
 
-    check_model_files(name, directory := problem.files()["model"])
+    name = problem.model
+    directory = problem.files()["model"]
+    check_model_files(name, directory)
     with _loading("model", name, auto_class):
         head = {} if classes is None else {"num_labels": classes}
         config = transformers.AutoConfig.from_pretrained(directory, **head, **_LOCAL)
-        # Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
-        # Decide by the files, so that all hosts agree.
-        size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
-        keeps_dtype = config.dtype == torch.bfloat16 and size >= _LARGE_BYTES
         module, report = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
-            dtype=dtype or (config.dtype if keeps_dtype else torch.float32),
+            dtype=_dtype(problem, config, directory),
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             **_LOCAL,
         )
-    uninitialized = {*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])}
-    uninitialized -= {*head_parameters(module)} if classes else set()
+
+    uninitialized = set(report["missing_keys"])
+    uninitialized.update(key for key, *_shapes in report["mismatched_keys"])
+    if classes:
+        uninitialized -= set(head_parameters(module))
     if uninitialized:
         reason = f"lacks weights that {auto_class} requires: {listed(sorted(uninitialized))}"
         raise setting_error("model", name, reason, "missing")
     return module
 
 
+def _dtype(problem: Pretrained, config: Any, directory: Path) -> Any:
+    """The dtype in which to load a model's files."""
+    if problem.dtype:
+        return getattr(torch, problem.dtype)
+
+    # Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
+    # Decide by the files, so that all hosts agree.
+    size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
+    if config.dtype == torch.bfloat16 and size >= _LARGE_BYTES:
+        return torch.bfloat16
+    return torch.float32
+
+
 def _checkpoint_in_any_mode(module: Any) -> None:
     """Keep gradient checkpointing on in evaluation mode, which is used to disable dropout."""
-    for part in module.modules():
-        is_layer = any(x.__name__ == "GradientCheckpointingLayer" for x in type(part).__mro__)
-        if is_layer and part.gradient_checkpointing:
-            part.forward = partial(checkpoint, part.forward, use_reentrant=False)
+    for layer in module.modules():
+        base_names = [base.__name__ for base in type(layer).__mro__]
+        if "GradientCheckpointingLayer" in base_names and layer.gradient_checkpointing:
+            layer.forward = partial(checkpoint, layer.forward, use_reentrant=False)
 
 
 def load_tokenizer(problem: Pretrained) -> Any:
@@ -81,16 +104,21 @@ def load_tokenizer(problem: Pretrained) -> Any:
     files = problem.files()
     directory = files.get("tokenizer", files.get("model"))
     # Without a vocabulary file, transformers would silently create an empty tokenizer.
-    patterns = "tokenizer.json", "vocab.*", "*.model"
-    if directory is None or not any(any(directory.glob(each)) for each in patterns):
-        if "tokenizer" in files:
-            raise setting_error("tokenizer", str(directory), "has no vocabulary file", "missing")
-        return None
-    return _tokenizer(directory, problem.sha256)
+    if directory is not None and _has_vocabulary(directory):
+        return _tokenizer(directory, problem.sha256)
+    if "tokenizer" in files:
+        raise setting_error("tokenizer", str(directory), "has no vocabulary file", "missing")
+    return None
+
+
+def _has_vocabulary(directory: Path) -> bool:
+    patterns = ("tokenizer.json", "vocab.*", "*.model")
+    return any(list(directory.glob(pattern)) for pattern in patterns)
 
 
 @lru_cache(2)
 def _tokenizer(directory: Path, _digest: str | None) -> Any:
+    """Load a tokenizer. The unused digest invalidates the cache if the files change."""
     from transformers import AutoTokenizer
 
     with _loading("tokenizer", str(directory), "AutoTokenizer"):
@@ -99,50 +127,38 @@ def _tokenizer(directory: Path, _digest: str | None) -> Any:
 
 def head_parameters(module: Any) -> dict[str, Any]:
     """The parameters of the layers that compute a model's logits, by name."""
+    head_ids: set[int] = set()
+    for layer in _head_layers(module):
+        head_ids.update(id(parameter) for parameter in layer.parameters())
+    named = module.named_parameters(remove_duplicate=False)
+    return {name: parameter for name, parameter in named if id(parameter) in head_ids}
+
+
+def _head_layers(module: Any) -> list[Any]:
     inner = getattr(module, "timm_model", module)
     if hasattr(inner, "get_classifier"):
-        found = inner.get_classifier()
-        heads = list(found) if isinstance(found, tuple) else [found]
-    else:
-        heads = [part for name, part in module.named_children() if "classifier" in name]
-        heads = heads or [x for x in module.modules() if isinstance(x, torch.nn.Linear)][-1:]
-    ids = {id(parameter) for head in heads for parameter in head.parameters()}
-    named = module.named_parameters(remove_duplicate=False)
-    return {name: parameter for name, parameter in named if id(parameter) in ids}
+        classifier = inner.get_classifier()
+        return list(classifier) if isinstance(classifier, tuple) else [classifier]
+
+    classifiers = [layer for name, layer in module.named_children() if "classifier" in name]
+    if classifiers:
+        return classifiers
+    linear_layers = [layer for layer in module.modules() if isinstance(layer, torch.nn.Linear)]
+    return linear_layers[-1:]
 
 
 def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
-    """Add adapters and freeze all other parameters; `task` is a peft task type."""
+    """Add adapters and freeze all other parameters; `task` is a peft task type.
+
+    Raises:
+        ConfigError: `lora.targets` names a layer that does not exist or cannot be adapted.
+    """
     if lora is None:
         return module
     import peft
-    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as DEFAULTS
 
-    layers = _adaptable_layers(module)
-    architecture = getattr(getattr(module, "config", None), "model_type", None)
-    chosen = lora.targets or DEFAULTS.get(architecture, "all")
-    targets = layers if chosen == "all" else list(chosen)
-    names = [f".{name}" for name, _ in module.named_modules()]
-    # peft ignores a name that matches nothing, as long as another one matches.
-    if unknown := [x for x in targets if not any(name.endswith(f".{x}") for name in names)]:
-        known = listed(sorted({name.rpartition(".")[2] for name in layers}))
-        if lora.targets:
-            reason = f"match no layer of the model; choose from {known}"
-            raise setting_error("lora.targets", unknown, reason, "unknown-name")
-        targets = layers
-    # Merging an adapter into a tied weight would also change the layer that shares it.
-    named = dict(module.named_parameters(remove_duplicate=False))
-    uses = Counter(map(id, named.values()))
-    ends = tuple(f".{x}.weight" for x in targets)
-    tied = [name for name, x in named.items() if uses[id(x)] > 1 and f".{name}".endswith(ends)]
-    requirement = "must not include tied weights"
-    hint = f"{listed(tied)} is tied to another layer"
-    require(not tied, "lora.targets", targets, requirement, hint, code="conflict")
-    grouped = [k for k, x in module.named_modules() if getattr(x, "groups", 1) != 1]
-    grouped = [name for name in grouped if f".{name}.weight".endswith(ends)]
-    requirement = "must not include grouped convolutions"
-    hint = f'use "all", or omit {listed(grouped)}'
-    require(not grouped, "lora.targets", targets, requirement, hint, code="conflict")
+    targets = _lora_targets(module, lora)
+    _check_lora_targets(module, targets)
     alpha = lora.alpha or 2 * lora.rank
     config = peft.LoraConfig(r=lora.rank, lora_alpha=alpha, target_modules=targets, task_type=task)
     with _loading("lora", write_fields(lora), "peft"), warnings.catch_warnings():
@@ -151,10 +167,65 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
             module = peft.get_peft_model(module, config)
         except ValueError as error:
             raise ValueError(str(error).replace("target_modules", "lora.targets")) from error
-    for part in module.modules():  # MobileNets compute their padding from these attributes
-        if isinstance(layer := getattr(part, "base_layer", None), torch.nn.Conv2d):
-            vars(part).update({x: getattr(layer, x) for x in ("kernel_size", "stride", "dilation")})
+
+    # MobileNets compute their padding from attributes that peft's wrapper of a layer lacks.
+    for wrapper in module.modules():
+        layer = getattr(wrapper, "base_layer", None)
+        if isinstance(layer, torch.nn.Conv2d):
+            for attribute in ("kernel_size", "stride", "dilation"):
+                vars(wrapper)[attribute] = getattr(layer, attribute)
     return module
+
+
+def _lora_targets(module: Any, lora: Lora) -> list[str]:
+    """The layers to adapt, each as its dotted name or the last components of that name."""
+    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as DEFAULTS
+
+    adaptable = _adaptable_layers(module)
+    config = getattr(module, "config", None)
+    architecture = getattr(config, "model_type", None)
+    chosen = lora.targets or DEFAULTS.get(architecture, "all")
+    targets = adaptable if chosen == "all" else list(chosen)
+
+    # peft ignores a name that matches nothing, as long as another one matches.
+    layer_names = [f".{name}" for name, _ in module.named_modules()]
+    unknown = []
+    for target in targets:
+        if not any(name.endswith(f".{target}") for name in layer_names):
+            unknown.append(target)
+    if not unknown:
+        return targets
+    if not lora.targets:  # peft's defaults do not fit this variant of the architecture
+        return adaptable
+
+    short_names = {name.split(".")[-1] for name in adaptable}
+    reason = f"match no layer of the model; choose from {listed(sorted(short_names))}"
+    raise setting_error("lora.targets", unknown, reason, "unknown-name")
+
+
+def _check_lora_targets(module: Any, targets: list[str]) -> None:
+    weight_suffixes = tuple(f".{target}.weight" for target in targets)
+
+    def is_adapted(parameter_name: str) -> bool:
+        return f".{parameter_name}".endswith(weight_suffixes)
+
+    # Merging an adapter into a tied weight would also change the layer that shares it.
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    uses = Counter(id(parameter) for parameter in parameters.values())
+    shared = [name for name, parameter in parameters.items() if uses[id(parameter)] > 1]
+    tied = [name for name in shared if is_adapted(name)]
+    requirement = "must not include tied weights"
+    hint = f"{listed(tied)} is tied to another layer"
+    require(not tied, "lora.targets", targets, requirement, hint, code="conflict")
+
+    grouped = [
+        name
+        for name, layer in module.named_modules()
+        if _is_grouped(layer) and is_adapted(f"{name}.weight")
+    ]
+    requirement = "must not include grouped convolutions"
+    hint = f'use "all", or omit {listed(grouped)}'
+    require(not grouped, "lora.targets", targets, requirement, hint, code="conflict")
 
 
 def without_adapters(module: Any) -> Any:
@@ -171,20 +242,33 @@ def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
     is_quantized = getattr(module, "is_quantized", False)  # merging would round the adapter away
     with _quiet():
-        (module if is_quantized else without_adapters(module)).save_pretrained(directory)
+        if not is_quantized:
+            module = without_adapters(module)
+        module.save_pretrained(directory)
 
 
 def _adaptable_layers(module: Any) -> list[str]:
     """The names of the linear and convolutional layers, excluding the head."""
     head = head_parameters(module)
-    mixers = [name for name, part in module.named_modules() if hasattr(part, "A_log")]
-    bypassed = {f"{mixer}.{name}" for mixer in mixers for name in _MAMBA_BYPASSES}
-    return [
-        name
-        for name, part in module.named_modules()
-        if isinstance(part, torch.nn.Linear | torch.nn.Conv2d) or type(part).__name__ == "Conv1D"
-        if getattr(part, "groups", 1) == 1 and f"{name}.weight" not in head and name not in bypassed
-    ]
+    bypassed: set[str] = set()
+    for name, layer in module.named_modules():
+        is_mamba_mixer = hasattr(layer, "A_log")
+        if is_mamba_mixer:
+            bypassed.update(f"{name}.{child}" for child in _MAMBA_BYPASSES)
+
+    names = []
+    for name, layer in module.named_modules():
+        is_gpt2_linear = type(layer).__name__ == "Conv1D"
+        is_supported = isinstance(layer, torch.nn.Linear | torch.nn.Conv2d) or is_gpt2_linear
+        if not is_supported or _is_grouped(layer):
+            continue
+        if f"{name}.weight" not in head and name not in bypassed:
+            names.append(name)
+    return names
+
+
+def _is_grouped(layer: Any) -> bool:
+    return bool(getattr(layer, "groups", 1) != 1)
 
 
 @contextmanager

@@ -29,6 +29,8 @@ from comlad.problems._pytorch.labels import LabelObjective
 # Pillow's resampling constants, which transformers uses.
 _RESAMPLE = {"bilinear": 2, "bicubic": 3}
 _PROCESSOR = "preprocessor_config.json"
+# Options of an image processor that `_Preprocessing` cannot reproduce.
+_UNSUPPORTED_OPTIONS = ("do_flip_channel_order", "rescale_offset", "include_top")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +44,10 @@ class _Preprocessing:
     interpolates_positions: bool = False  # the model must resize its position embeddings
 
     def __call__(self, images: Any) -> Any:
-        if self.size not in (None, tuple(images.shape[2:])):
+        if self.size is not None and self.size != tuple(images.shape[2:]):
             images = F.interpolate(images, self.size, mode=self.interpolation, antialias=True)
-        mean, std = (images.new_tensor(x)[:, None, None] for x in (self.mean, self.std))
+        mean = images.new_tensor(self.mean)[:, None, None]
+        std = images.new_tensor(self.std)[:, None, None]
         return (images.clamp(0, 1) - mean) / std  # broadcasts grayscale to all channels
 
     def to_json(self) -> dict[str, Any]:
@@ -77,22 +80,33 @@ class ImageObjective(LabelObjective):
         with self._evaluating(model) as replica:
             # An adapter alone would not tell `from_pretrained` the size of the new head.
             module = without_adapters(deepcopy(replica.module))
-        steps: _Preprocessing = module.comlad_preprocessing
-        names = list((self.encoding and self.encoding.classes) or ())
-        if (timm_config := _timm_configuration(module)) is not None:
-            input_size = (len(steps.mean), *(steps.size or ()))
-            timm_config |= {"input_size": input_size, "label_names": names}
-            timm_config |= {"crop_pct": 1.0, "crop_mode": "squash", "num_classes": self._classes}
+        preprocessing: _Preprocessing = module.comlad_preprocessing
+        class_names = []
+        if self.encoding and self.encoding.classes:
+            class_names = list(self.encoding.classes)
+
+        timm_config = _timm_configuration(module)
+        if timm_config is not None:
+            channels = len(preprocessing.mean)
+            timm_config.update(
+                input_size=(channels, *(preprocessing.size or ())),
+                label_names=class_names,
+                crop_pct=1.0,  # training resized the images without cropping
+                crop_mode="squash",
+                num_classes=self._classes,
+            )
             for key in ("test_input_size", "test_crop_pct"):
                 timm_config.pop(key, None)
+
         if hasattr(module, "save_pretrained"):
-            module.config.id2label = dict(enumerate(names))
-            module.config.label2id = {name: code for code, name in enumerate(names)}
+            module.config.id2label = dict(enumerate(class_names))
+            module.config.label2id = {name: index for index, name in enumerate(class_names)}
             save_full_model(module, directory)
             if timm_config is None:
-                (directory / _PROCESSOR).write_text(json.dumps(steps.to_json(), indent=2), "utf-8")
+                processor = json.dumps(preprocessing.to_json(), indent=2)
+                (directory / _PROCESSOR).write_text(processor, "utf-8")
         elif timm_config is not None:
-            _save_timm(module, names, directory)
+            _save_timm(module, class_names, directory)
         return directory.exists()
 
     def _build(self) -> Any:
@@ -103,24 +117,26 @@ class ImageObjective(LabelObjective):
         module.comlad_preprocessing = _preprocessing(module, problem.model, self._image_size)
         if problem.lora is None:
             return module
+
         head = head_parameters(module)
         module = with_lora(module, problem.lora)
-        for parameter in head.values():
+        for parameter in head.values():  # peft has frozen them
             parameter.requires_grad_()
         return module
 
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
-        steps: _Preprocessing = module.comlad_preprocessing
-        if steps.interpolates_positions:
+        preprocessing: _Preprocessing = module.comlad_preprocessing
+        if preprocessing.interpolates_positions:
             options["interpolate_pos_encoding"] = True
-        return super()._logits(module, steps(inputs), **options)
+        return super()._logits(module, preprocessing(inputs), **options)
 
 
 def _save_timm(module: Any, names: list[str], directory: Path) -> None:
     from timm.models import save_for_hf
 
     save_for_hf(module, directory, {"label_names": names}, safe_serialization=True)
-    config = json.loads((file := directory / "config.json").read_bytes())
+    file = directory / "config.json"
+    config = json.loads(file.read_bytes())
     # The file contains num_classes twice, and transformers would pass both to timm.
     config.get("model_args", {}).pop("num_classes", None)
     file.write_text(json.dumps(config, indent=2), "utf-8")
@@ -146,67 +162,106 @@ def _fit_head(module: Any, classes: int) -> None:
                 parameter.data = parameter.data.to(dtype)
     elif hasattr(module, "config"):
         head = head_parameters(module)
-        before = module.config.num_labels
-        for name, part in list(module.named_modules()):
-            if f"{name}.weight" in head and getattr(part, "out_features", 0) == before != classes:
-                module.set_submodule(name, torch.nn.Linear(part.in_features, classes, dtype=dtype))
+        old_classes = module.config.num_labels
+        if old_classes == classes:
+            return
+        for name, layer in list(module.named_modules()):
+            if f"{name}.weight" in head and getattr(layer, "out_features", 0) == old_classes:
+                new_layer = torch.nn.Linear(layer.in_features, classes, dtype=dtype)
+                module.set_submodule(name, new_layer)
 
 
 def _timm_configuration(module: Any) -> dict[str, Any] | None:
     """The `pretrained_cfg` of a timm model, which transformers may have wrapped."""
-    return getattr(getattr(module, "config", module), "pretrained_cfg", None)
+    holder = getattr(module, "config", module)
+    return getattr(holder, "pretrained_cfg", None)
 
 
 def _preprocessing(module: Any, name: str, image_size: int | None) -> _Preprocessing:
     """The model's image preprocessing; without an image processor, pixels stay in [0, 1]."""
-    chosen = _pair(image_size)
+    size = _height_and_width(image_size)
     if timm_config := _timm_configuration(module):
-        first = next((x for x in module.modules() if isinstance(x, torch.nn.Conv2d)), None)
-        if first is not None and first.in_channels == 1:  # in_chans=1 keeps the three RGB means
-            timm_config |= {key: (float(np.mean(timm_config[key])),) for key in ("mean", "std")}
-        mode = "bicubic" if timm_config.get("interpolation") == "bicubic" else "bilinear"
-        size = chosen or tuple(timm_config["input_size"][1:])
-        return _Preprocessing(size, tuple(timm_config["mean"]), tuple(timm_config["std"]), mode)
+        return _timm_preprocessing(module, timm_config, size)
+
     config = getattr(module, "config", None)
     table = _processor_table(module, name)
-    mean, std = np.outer([0.0, 1.0], np.ones(getattr(config, "num_channels", 1)))
-    if table.get("do_normalize", bool(table)):
+    channels = getattr(config, "num_channels", 1)
+    mean = np.zeros(channels)
+    std = np.ones(channels)
+    if table and table.get("do_normalize", True):
+        # The table may have one number for all channels, or one for each.
         mean = mean + table["image_mean"]
         std = std * table["image_std"]
-    native = _pair(getattr(config, "image_size", None))
-    chosen = chosen or _pair(table.get("crop_size" if table.get("do_center_crop") else "size"))
+
+    native_size = _height_and_width(getattr(config, "image_size", None))
+    if size is None:
+        size_key = "crop_size" if table.get("do_center_crop") else "size"
+        size = _height_and_width(table.get(size_key))
+    is_resized = size is not None and size != native_size
     can_interpolate = "interpolate_pos_encoding" in inspect.signature(module.forward).parameters
+    is_bicubic = table.get("resample") == _RESAMPLE["bicubic"]
     return _Preprocessing(
-        chosen or native,
-        tuple(mean.tolist()),
-        tuple(std.tolist()),
-        "bicubic" if table.get("resample") == _RESAMPLE["bicubic"] else "bilinear",
-        can_interpolate and chosen not in (None, native),
+        size=size or native_size,
+        mean=tuple(mean.tolist()),
+        std=tuple(std.tolist()),
+        interpolation="bicubic" if is_bicubic else "bilinear",
+        interpolates_positions=can_interpolate and is_resized,
+    )
+
+
+def _timm_preprocessing(
+    module: Any, timm_config: dict[str, Any], size: tuple[int, ...] | None
+) -> _Preprocessing:
+    """The preprocessing of a timm model; corrects `timm_config` for a grayscale model."""
+    convolutions = [layer for layer in module.modules() if isinstance(layer, torch.nn.Conv2d)]
+    if convolutions and convolutions[0].in_channels == 1:
+        # With in_chans=1, timm still keeps the statistics of three channels.
+        for key in ("mean", "std"):
+            timm_config[key] = (float(np.mean(timm_config[key])),)
+
+    is_bicubic = timm_config.get("interpolation") == "bicubic"
+    return _Preprocessing(
+        size=size or tuple(timm_config["input_size"][1:]),
+        mean=tuple(timm_config["mean"]),
+        std=tuple(timm_config["std"]),
+        interpolation="bicubic" if is_bicubic else "bilinear",
     )
 
 
 def _processor_table(module: Any, name: str) -> dict[str, Any]:
     """The image processor configuration among the model's files; empty if there is none."""
-    if not (source := getattr(module, "name_or_path", "")):
+    source = getattr(module, "name_or_path", "")
+    if not source:
         return {}
     from transformers import ImageProcessingMixin
 
     if Path(source).is_dir() and not Path(source, _PROCESSOR).exists():
         return {}
     table: dict[str, Any] = ImageProcessingMixin.get_image_processor_dict(source)[0]
-    is_plain = (
-        table.get("do_rescale", True)
-        and np.isclose(table.get("rescale_factor", 1 / 255), 1 / 255)
-        and not any(map(table.get, ("do_flip_channel_order", "rescale_offset", "include_top")))
-        and (not table.get("do_normalize", True) or {"image_mean", "image_std"} <= table.keys())
-    )
-    if not is_plain:
+    if not _is_supported_processor(table):
         raise setting_error("model", name, 'has an unsupported image processor; use kind = "torch"')
     return table
 
 
-def _pair(size: Any) -> tuple[int, ...] | None:
+def _is_supported_processor(table: dict[str, Any]) -> bool:
+    """Return True if an image processor scales pixels to [0, 1] and at most normalizes them."""
+    if not table.get("do_rescale", True):
+        return False
+    if not np.isclose(table.get("rescale_factor", 1 / 255), 1 / 255):
+        return False
+    if any(table.get(option) for option in _UNSUPPORTED_OPTIONS):
+        return False
+    if table.get("do_normalize", True):
+        return "image_mean" in table and "image_std" in table
+    return True
+
+
+def _height_and_width(size: Any) -> tuple[int, ...] | None:
     """Convert any of transformers' size formats to (height, width)."""
     if isinstance(size, dict):
         size = size.get("shortest_edge") or (size["height"], size["width"])
-    return (size, size) if isinstance(size, int) else size and tuple(size)
+    if size is None:
+        return None
+    if isinstance(size, int):
+        return size, size
+    return tuple(size)

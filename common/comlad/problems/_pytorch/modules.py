@@ -11,6 +11,7 @@ from comlad.problems._neural_network import setting_error
 
 
 def mlp(shape: Sequence[int], outputs: int) -> Any:
+    """A perceptron with one hidden layer of 100 units, for samples of this shape."""
     inputs = prod(shape)
     return nn.Sequential(nn.Flatten(), nn.Linear(inputs, 100), nn.ReLU(), nn.Linear(100, outputs))
 
@@ -23,19 +24,24 @@ def cnn(shape: Sequence[int], outputs: int) -> Any:
     """
     layers = []
     if len(shape) == 1 and isqrt(shape[0]) ** 2 == shape[0]:
-        shape = (1, isqrt(shape[0]), isqrt(shape[0]))
+        side = isqrt(shape[0])
+        shape = (1, side, side)
         layers.append(nn.Unflatten(1, shape))
     if len(shape) != 3 or min(shape[1:]) < 4:
         problem = f"requires images of at least 4×4 pixels, but samples have shape {tuple(shape)}"
         raise setting_error("model", "cnn", f'{problem}; use "mlp" for tabular data', "mismatch")
-    padding = 0 if min(shape[1:]) >= 16 else 2
-    height, width = (((side + 2 * padding - 4) // 2 + 2 * padding - 4) // 2 for side in shape[1:])
+
+    channels, height, width = shape
+    padding = 0 if min(height, width) >= 16 else 2
+    for _ in range(2):  # a 5×5 convolution removes 4 pixels, and pooling halves the rest
+        height = (height + 2 * padding - 4) // 2
+        width = (width + 2 * padding - 4) // 2
     return nn.Sequential(
         *layers,
-        nn.Conv2d(shape[0], 20, 5, padding=padding),
+        nn.Conv2d(channels, 20, kernel_size=5, padding=padding),
         nn.ReLU(),
         nn.MaxPool2d(2),
-        nn.Conv2d(20, 50, 5, padding=padding),
+        nn.Conv2d(20, 50, kernel_size=5, padding=padding),
         nn.ReLU(),
         nn.MaxPool2d(2),
         nn.Flatten(),

@@ -30,12 +30,15 @@ Tensors = Sequence[Any]
 
 _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 # The alignment of PyTorch's tensors, in bytes.
-_ALIGNED = 64
+_ALIGNMENT = 64
+_FLOAT32_BYTES = 4
 # All threads share PyTorch's global generators, so all random draws run in this one thread.
 _DRAWS = fork_safe_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):
+    """The result of a forward pass over one batch."""
+
     outputs: Any
     targets: Any
     loss: Callable[[], Any]  # computes the mean loss
@@ -56,9 +59,19 @@ class FlatModule:
     Frozen parameters and buffers are initialized from seed 0, so they are equal in all processes.
     They keep their dtypes and are shared by all replicas, except for buffers that training changes.
 
-    `trial` runs an example batch through a module on the CPU, which initializes lazy layers.
-    `check` validates the module (in evaluation mode) and a forward pass with gradients; its result
-    becomes `traits`. `output_shape` is the shape of the outputs for the example batch.
+    The constructor builds and tests one module, and raises ConfigError if it cannot be trained.
+
+    Args:
+        problem: The settings of the network.
+        build: Returns a new module.
+        trial: Runs an example batch through a module on the CPU, which initializes lazy layers.
+        check: Validates the module, in evaluation mode, and a forward pass with gradients.
+
+    Attributes:
+        buffers: The buffers that training changes.
+        lengths: The number of values in each trainable parameter.
+        output_shape: The shape of the outputs for the example batch.
+        traits: The result of `check`.
     """
 
     def __init__(
@@ -73,19 +86,29 @@ class FlatModule:
         self._build = build
         self._trial = trial
         self.device = _device(problem.device)
-        self.draws: dict[bool, bool] = {}  # by training mode: the module uses random numbers
+        self.draws: dict[bool, bool] = {}  # draws[training]: the module uses random numbers
         self.activations = 0  # the total number of layer outputs for the example batch
         self.recomputes = False  # the backward pass runs layers again (gradient checkpointing)
+
         # PyTorch warns of this even in evaluation; `_connect_gradients` checks the gradients.
         warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
         module = run_seeded(0, self.device, partial(self._inspect, check))
-        self.has_half_precision = any(x.dtype.itemsize < 4 for x in module.parameters())
+        self.has_half_precision = any(
+            parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
+        )
         for warning in _warnings(module, self.buffers):
             logger.warning("%s: %s", self._name, warning)
+
         parameters = _trainable(module)
-        self._shapes = {k: tuple(x.shape) for k, x in module.named_parameters() if x.requires_grad}
+        self._shapes = {
+            name: tuple(parameter.shape)
+            for name, parameter in module.named_parameters()
+            if parameter.requires_grad
+        }
         self.lengths = [parameter.numel() for parameter in parameters]
         self.dimension: int = sum(self.lengths)
+
+        # The template and idle replicas have empty trainable parameters, to save memory.
         self._no_values = [parameter.new_empty(0) for parameter in parameters]
         _set_values(parameters, self._no_values)
         self._template = module
@@ -94,12 +117,14 @@ class FlatModule:
     def initial(self, seed: int) -> Vector:
         """The flat parameters of a new module that is initialized from this seed."""
         parameters = _trainable(run_seeded(seed, self.device, self._initialize)[0])
-        return np.concatenate([p.detach().float().numpy().ravel() for p in parameters])
+
+        return np.concatenate([tensor.detach().float().numpy().ravel() for tensor in parameters])
 
     def values(self, model: Vector) -> Tensors:
         """Copy the flat vector into tensors with the module's shapes and dtypes."""
         values = []
-        for (_, part), empty in zip(views(self._shapes, model), self._no_values, strict=True):
+        parts = (part for _, part in views(self._shapes, model))
+        for part, empty in zip(parts, self._no_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
             value = _aligned(part.shape)
             with np.errstate(over="ignore"):  # if the model diverges
@@ -115,65 +140,67 @@ class FlatModule:
         try:
             replica = self._idle.pop()
         except IndexError:
-            fixed = [x for k, x in self._template.named_buffers() if k not in self.buffers.names]
-            tensors = *self._template.parameters(), *fixed
-            module = deepcopy(self._template, {id(x): x for x in tensors if not x.requires_grad})
-            replica = Replica(module, _trainable(module))
+            replica = self._new_replica()
         if replica.training != training:
-            self._set_mode(replica.module, training)
+            self._set_mode(replica.module, training=training)
             replica.training = training
         _set_values(replica.parameters, values)
-        self.buffers.write(replica.module, self.buffers.initial if buffers is None else buffers)
+        if buffers is None:
+            buffers = self.buffers.initial
+        self.buffers.write(replica.module, buffers)
+
         try:
             yield replica
         finally:
             _set_values(replica.parameters, self._no_values)
             self._idle.append(replica)
 
+    def _new_replica(self) -> Replica:
+        """Copy the template, but share the tensors that never change."""
+        tensors = list(self._template.parameters())
+        for name, buffer in self._template.named_buffers():
+            if name not in self.buffers.names:
+                tensors.append(buffer)
+
+        # deepcopy treats the objects in its memo as copied already.
+        memo = {id(tensor): tensor for tensor in tensors if not tensor.requires_grad}
+        module = deepcopy(self._template, memo)
+        return Replica(module, _trainable(module))
+
     def _initialize(self) -> tuple[Any, Snapshot, Forward]:
         """Build a module on the CPU, record its buffers, and run its first forward pass."""
         module = new_module(self._name, self._build).cpu()
-        types = {x.dtype for x in (*module.parameters(), *module.buffers())}
+        dtypes = {tensor.dtype for tensor in (*module.parameters(), *module.buffers())}
+        trained_dtypes = {parameter.dtype for parameter in _trainable(module)}
         # Small gradients become 0 in float16.
-        if torch.float64 in types or any(x.dtype == torch.float16 for x in _trainable(module)):
+        if torch.float64 in dtypes or torch.float16 in trained_dtypes:
             module.float()
-        self._set_mode(module, True)
+        self._set_mode(module, training=True)
         return module, snapshot(module), self._trial(module)
 
-    def _set_mode(self, module: Any, training: bool) -> None:
+    def _set_mode(self, module: Any, *, training: bool) -> None:
         if not isinstance(self._problem, Pretrained):
             module.train(training)
             return
+
+        # A pretrained model has separate settings for dropout and for BatchNorm.
         module.train(training and self._problem.dropout)
-        for part in module.modules():
-            if getattr(part, "track_running_stats", False):
-                part.training = training and self._problem.trains_batch_norm
+        for layer in module.modules():
+            if getattr(layer, "track_running_stats", False):
+                layer.training = training and self._problem.trains_batch_norm
 
     def _inspect(self, check: Callable[[Any, Forward], Any]) -> Any:
         """Build and test a module, record its properties, and return it in evaluation mode."""
-
-        def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
-            self.activations += outputs.numel() if torch.is_tensor(outputs) else 0
-
-        module, new, _ = self._initialize()
+        module, new_buffers, _ = self._initialize()
         self._connect_gradients(module)
         example = self._trial(module)
-        trials = [snapshot(module)]
-        layers = [x for x in module.modules() if not isinstance(x, torch.jit.ScriptModule)]
-        hooks = [x.register_forward_hook(count) for x in layers if not list(x.children())]
-        # Run the last passes without gradients: deepcopy fails on cached tensors that have them.
-        with torch.no_grad():
-            for training in (True, False):
-                state = torch.get_rng_state()
-                self._set_mode(module, training)
-                loss = self._trial(module).loss
-                with suppress(Exception):  # `check` reports errors
-                    loss()
-                self.draws[training] = not torch.equal(state, torch.get_rng_state())
-                while hooks:
-                    hooks.pop().remove()
-                trials.append(snapshot(module))
-        self.buffers = FlatBuffers(self._name, module, new, trials)
+
+        before = snapshot(module)
+        with self._counting_activations(module):
+            trained = self._try_mode(module, training=True)
+        evaluated = self._try_mode(module, training=False)
+        self.buffers = FlatBuffers(self._name, module, new_buffers, [before, trained, evaluated])
+
         if not _trainable(module):
             raise setting_error("model", self._name, "has no trainable parameters", "missing")
         self.traits = check(module, example)
@@ -185,35 +212,87 @@ class FlatModule:
             _warn_once(f"{self._name}: {problem}: {listed(self._untrained)}; {fix}")
         return module.to(self.device)
 
+    def _try_mode(self, module: Any, *, training: bool) -> Snapshot:
+        """Run the example batch in one mode, set `draws`, and return the resulting buffers."""
+        # These are the last passes, and deepcopy fails on cached tensors that have gradients.
+        with torch.no_grad():
+            rng_state = torch.get_rng_state()
+            self._set_mode(module, training=training)
+            compute_loss = self._trial(module).loss
+            with suppress(Exception):  # `check` reports errors
+                compute_loss()
+            self.draws[training] = not torch.equal(rng_state, torch.get_rng_state())
+            return snapshot(module)
+
+    @contextmanager
+    def _counting_activations(self, module: Any) -> Iterator[None]:
+        """Add the output sizes of the module's innermost layers to `activations`."""
+
+        def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
+            if torch.is_tensor(outputs):
+                self.activations += outputs.numel()
+
+        with ExitStack() as hooks:
+            for layer in _hookable_layers(module):
+                if not list(layer.children()):
+                    hooks.enter_context(layer.register_forward_hook(count))
+            yield
+
     def _connect_gradients(self, module: Any) -> None:
         """Find the trainable parameters that get no gradient, after trying to connect them.
 
         A reentrant checkpoint trains its layers only if one of its inputs requires a gradient.
+        Hooks therefore make the module's inputs and embeddings require one. They stay in place only
+        if more parameters get a gradient with them.
         """
         self._untrained = self._without_gradient(module)
-        if self._untrained and not isinstance(module, torch.jit.ScriptModule):
-            tables = [x for x in module.modules() if isinstance(x, _EMBEDDINGS)]
-            hooks = [x.register_forward_hook(lambda _, __, y: _tracked(y)) for x in tables]
-            hooks.append(module.register_forward_pre_hook(lambda _, x: tuple(map(_tracked, x))))
-            if len(remaining := self._without_gradient(module)) < len(self._untrained):
-                self._untrained = remaining
-                hooks = []
+        if not self._untrained or isinstance(module, torch.jit.ScriptModule):
+            return
+
+        embeddings = [layer for layer in module.modules() if isinstance(layer, _EMBEDDINGS)]
+        hooks = [layer.register_forward_hook(_track_output) for layer in embeddings]
+        hooks.append(module.register_forward_pre_hook(_track_inputs))
+        still_untrained = self._without_gradient(module)
+        if len(still_untrained) < len(self._untrained):
+            self._untrained = still_untrained
+        else:
             for hook in hooks:
                 hook.remove()
 
     def _without_gradient(self, module: Any) -> list[str]:
-        """Run a backward pass, and name the trainable parameters that it does not reach."""
-        calls: list[Any] = []
+        """Run a backward pass, and name the trainable parameters that it does not reach.
+
+        Also sets `recomputes` if the backward pass calls a layer.
+        """
+
+        def record_call(_layer: Any, _inputs: Any) -> None:
+            self.recomputes = True
+
         with suppress(Exception), ExitStack() as hooks:  # `check` reports errors
             loss = self._trial(module).loss()
-            for x in module.modules():
-                if not isinstance(x, torch.jit.ScriptModule):
-                    hooks.enter_context(x.register_forward_pre_hook(lambda x, _: calls.append(x)))
+            for layer in _hookable_layers(module):
+                hooks.enter_context(layer.register_forward_pre_hook(record_call))
             loss.backward()
-        self.recomputes |= bool(calls)
-        names = [k for k, x in module.named_parameters() if x.requires_grad and x.grad is None]
+
+        names = [
+            name
+            for name, parameter in module.named_parameters()
+            if parameter.requires_grad and parameter.grad is None
+        ]
         module.zero_grad()
         return names
+
+
+def _hookable_layers(module: Any) -> list[Any]:
+    return [layer for layer in module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
+
+
+def _track_inputs(_layer: Any, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(_tracked(value) for value in inputs)
+
+
+def _track_output(_layer: Any, _inputs: Any, output: Any) -> Any:
+    return _tracked(output)
 
 
 def _tracked(value: Any) -> Any:
@@ -223,34 +302,43 @@ def _tracked(value: Any) -> Any:
 
 
 def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
-    is_old = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
-    if is_old and any(x.is_cpu and x.dtype == torch.bfloat16 for x in module.parameters()):
+    is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
+    cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}
+    if is_old_cpu and torch.bfloat16 in cpu_dtypes:
         yield 'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"'
-    variances = [x for name, x in module.named_buffers() if name.endswith("running_var")]
-    if variances and not trained.names and all(bool((x == 1).all()) for x in variances):
+
+    variances = [buffer for name, buffer in module.named_buffers() if name.endswith("running_var")]
+    are_frozen = bool(variances) and not trained.names
+    if are_frozen and all((variance == 1).all() for variance in variances):
         yield "BatchNorm statistics are untrained and frozen; use a pretrained model or train them"
 
 
 def has_layer(name: str, kind: str) -> bool:
     """Return True if the module of FILE.py:FUNCTION has a layer with `kind` in its class name."""
-    return any(kind in each for each in _layer_classes(name, loaded_function(name)))
+    class_names = _layer_classes(name, loaded_function(name))
+    return any(kind in class_name for class_name in class_names)
 
 
 @lru_cache(16)
 def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
-    parts = list(run_seeded(0, torch.device("cpu"), partial(new_module, name, build)).modules())
-    own = {x.__name__ for part in parts for x in type(part).__mro__ if "torch." in x.__module__}
-    return own | {getattr(part, "original_name", "") for part in parts}  # of TorchScript
+    """The names of the PyTorch classes that a module's layers derive from."""
+    module = run_seeded(0, torch.device("cpu"), partial(new_module, name, build))
+    names: set[str] = set()
+    for layer in module.modules():
+        names.update(base.__name__ for base in type(layer).__mro__ if "torch." in base.__module__)
+        names.add(getattr(layer, "original_name", ""))  # the class before TorchScript compiled it
+    return names
 
 
 def new_module(name: str, build: Callable[[], Any]) -> Any:
+    """Call `build`; raises ConfigError if it fails or does not return a module."""
     try:
         module = build()
     except ConfigError:
         raise
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
-            raise
+            raise  # `importing_extra` names the package to install
         reason = f"raised {type(error).__name__}: {error}"
         raise setting_error("model", name, reason, "failed") from error
     if not isinstance(module, torch.nn.Module):
@@ -285,14 +373,18 @@ def _device(name: str) -> Any:
 def _aligned(shape: tuple[int, ...]) -> Any:
     """Like `torch.empty`, but allocated by numpy, whose huge pages cause fewer page faults."""
     length = math.prod(shape)
-    memory = np.empty(length + _ALIGNED // 4, np.float32)
-    start = -memory.ctypes.data % _ALIGNED // 4
+    memory = np.empty(length + _ALIGNMENT // _FLOAT32_BYTES, np.float32)
+    bytes_to_boundary = -memory.ctypes.data % _ALIGNMENT
+    start = bytes_to_boundary // _FLOAT32_BYTES
     return torch.from_numpy(memory[start : start + length].reshape(shape))
 
 
 def checksum(parameters: Tensors) -> int:
     """A cheap, non-cryptographic hash of the parameters."""
-    return sum(int(value.detach().float().view(torch.int32).sum()) for value in parameters) % 2**64
+    total = 0
+    for parameter in parameters:
+        total += int(parameter.detach().float().view(torch.int32).sum())
+    return total % 2**64
 
 
 def _trainable(module: Any) -> Tensors:

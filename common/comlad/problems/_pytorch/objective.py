@@ -37,6 +37,8 @@ T = TypeVar("T")
 
 logger = logging.getLogger("comlad.evaluation")  # `comlad run` shows it with its progress
 
+# The size of the batch that tests a module, which may mistake one sample for unbatched input.
+EXAMPLE_SAMPLES = 2
 # The default limits of one forward pass: samples, and activations summed over all layers.
 _MAX_CHUNK = 128
 _MAX_ACTIVATIONS = 2**26
@@ -67,31 +69,45 @@ class TorchObjective(SampleObjective):
         self._problem = problem
         self._classes: int | None = None
         self._has_custom_loss = False  # such a loss may couple samples, so it gets whole batches
-        self._needs_batch = {True: False, False: False}  # of the module, by training mode
+        # A subclass sets these if it finds that the module may mix the samples of a batch.
+        self._trains_on_whole_batches = False
+        self._evaluates_whole_batches = False
 
     def _start(self, features: Vector, labels: Vector, shape: Any, ratio: float = 1) -> None:
-        """Build the network, and test it on two samples that give the module inputs of `shape`.
+        """Build and test the network, and choose the chunk size and the number of threads.
 
-        Real samples are `ratio` times as long.
+        Args:
+            features: The features of an example batch of `EXAMPLE_SAMPLES` samples.
+            labels: The labels of the example batch.
+            shape: The shape of the example batch as the module receives it.
+            ratio: The length of a real sample divided by the length of an example sample.
         """
         problem = self._problem
-        name = self._problem.model
+        name = problem.model
 
         def trial(module: Any) -> Forward:
             with blaming("model", name, f"failed on a batch of shape {shape}"):
                 return self._forward(module, features, labels, "cpu")
 
-        key = problem, is_reference(name) and loaded_function(name), shape, self._classes
-        shared: Any = _networks if isinstance(problem, Pretrained) else {}
-        network = shared.get(key) or FlatModule(problem, self._build, trial, self._check)
-        self._network = shared[key] = network
-        self._activations: float = max(network.activations / 2 * ratio, 1)
-        fitting = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._activations))
-        self._chunk = problem.micro_batch or max(fitting, self._MIN_CHUNK)
+        function = loaded_function(name) if is_reference(name) else None
+        key = (problem, function, shape, self._classes)
+        is_shared = isinstance(problem, Pretrained)
+        network = _networks.get(key) if is_shared else None
+        if network is None:
+            network = FlatModule(problem, build=self._build, trial=trial, check=self._check)
+        if is_shared:
+            _networks[key] = network
+        self._network = network
         self.draws_randomly = network.draws[True]
         self.has_half_precision = network.has_half_precision
+
+        self._sample_activations: float = max(network.activations / EXAMPLE_SAMPLES * ratio, 1)
+        fitting_samples = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._sample_activations))
+        self._chunk = problem.micro_batch or max(fitting_samples, self._MIN_CHUNK)
+
         cores = available_cores() if network.device.type == "cpu" else 1
-        self.threads, self._inner_threads = (1, cores) if problem.all_cores else (cores, 1)
+        self.threads = 1 if problem.all_cores else cores
+        self._inner_threads = cores if problem.all_cores else 1  # PyTorch's, for one gradient
         limit_threads = partial(use_torch_threads, self._inner_threads)
         self._pool = fork_safe_pool(self.threads, "torch", limit_threads)
 
@@ -124,15 +140,20 @@ class TorchObjective(SampleObjective):
     def with_buffers(self, buffers: Vector) -> Self:
         if not len(buffers):
             return self
-        own = copy(self)
-        own._buffers = buffers
-        own._trained = {}
-        return own
+        objective = copy(self)
+        objective._buffers = buffers
+        objective._trained = {}
+        return objective
 
     def trained_buffers(self) -> Vector | None:
-        """The mean over the subsets, which train separate copies to keep their gradients apart."""
-        trained = [buffers for _, buffers in sorted((self._trained or {}).items())]
-        return np.mean(trained, axis=0) if trained else None
+        """The mean of the subsets' buffers.
+
+        Each subset trains its own copy, so that its gradient does not depend on other subsets.
+        """
+        if not self._trained:
+            return None
+        buffers = [self._trained[subset] for subset in sorted(self._trained)]
+        return np.asarray(np.mean(buffers, axis=0))
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
         everything = [np.arange(size) for size in self.sizes[subsets].tolist()]
@@ -153,7 +174,7 @@ class TorchObjective(SampleObjective):
             if trained is not None:
                 trained[subset] = buffers.read(replica.module)
 
-        list(self._map(compute, len(subsets), model, training=True))
+        self._run_all(compute, len(subsets), model)
         return result
 
     def loss(self, model: Floats) -> float:
@@ -170,9 +191,12 @@ class TorchObjective(SampleObjective):
     def export(self, model: Vector, directory: Path) -> bool:
         """Save the transformers or peft submodule that contains all trained parameters, if any."""
         with self._evaluating(model) as replica:
-            for part in (x for x in replica.module.modules() if hasattr(x, "save_pretrained")):
-                if sum(x.requires_grad for x in part.parameters()) == len(replica.parameters):
-                    save_full_model(part, directory)
+            for submodule in replica.module.modules():
+                if not hasattr(submodule, "save_pretrained"):
+                    continue
+                trained = [tensor for tensor in submodule.parameters() if tensor.requires_grad]
+                if len(trained) == len(replica.parameters):
+                    save_full_model(submodule, directory)
                     return True
         return False
 
@@ -184,43 +208,65 @@ class TorchObjective(SampleObjective):
         """Write the minibatch gradient of f_k on the chosen samples to `row`."""
         if not len(chosen):
             row[:] = 0
+            return
+
         parts = torch.from_numpy(row).split(self._network.lengths)
-        scale = float(self.scales[subset]) * int(self.sizes[subset]) / max(len(chosen), 1)
-        if (terms_per_sample := self._cache.get(subset)) is None:
-            labels = self.labels[self._starts[subset] : self._starts[subset + 1]]
-            terms_per_sample = self._cache[subset] = self._terms(labels) / max(len(labels), 1)
+        scale = float(self.scales[subset]) * int(self.sizes[subset]) / len(chosen)
+        terms_per_sample = self._terms_per_sample(subset)
         for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
-            batch = self.features[members], self.labels[members]
+            labels = self.labels[members]
             # Use indices within the subset, because a device may lack the preceding subsets.
             key = np.append(subset, chosen[chunk])
-            if self._has_custom_loss or self._network.recomputes:
-                # The backward pass repeats layers with the same dropout masks, so it is seeded too.
-                self._apply(lambda result: result.loss().backward(), replica, batch, key)
-            else:
-                self._apply(lambda result: result.loss(), replica, batch, key).backward()
-            factor = scale * self._terms(batch[1]) / terms_per_sample
-            # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
+            self._backward(replica, (self.features[members], labels), key)
+
+            factor = scale * self._terms(labels) / terms_per_sample
+            is_first_chunk = chunk.start == 0  # then `row` is still uninitialized
             for part, parameter in zip(parts, replica.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
-                before = part if chunk.start else part.new_zeros(())
+                previous_sum = part.new_zeros(()) if is_first_chunk else part
                 parameter.grad = None
-                torch.add(before, gradient.flatten().cpu().float(), alpha=factor, out=part)
+                torch.add(previous_sum, gradient.flatten().cpu().float(), alpha=factor, out=part)
+
+    def _backward(self, replica: Replica, batch: Batch, key: Indices) -> None:
+        """Store the gradient of a batch's mean loss in the `grad` of the replica's parameters."""
+        # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
+        if self._has_custom_loss or self._network.recomputes:
+            # The backward pass repeats layers with the same dropout masks, so it is seeded too.
+            self._apply(lambda result: result.loss().backward(), replica, batch, key)
+        else:
+            loss = self._apply(lambda result: result.loss(), replica, batch, key)
+            loss.backward()
+
+    def _terms_per_sample(self, subset: int) -> float:
+        """The mean number of loss terms, such as labelled tokens, of a subset's samples."""
+        if subset not in self._cache:
+            labels = self.labels[self._members(subset)]
+            self._cache[subset] = self._terms(labels) / max(len(labels), 1)
+        return float(self._cache[subset])
 
     def _evaluate_held_out(
         self, model: Vector, keep: Callable[[Forward], T]
     ) -> tuple[dict[str, float], list[T]]:
-        """Return the training and the held-out loss, and `keep` of each held-out batch."""
+        """Return the training and the held-out loss, and `keep(batch)` for each held-out batch."""
         features = self.held_out["features"]
         labels = self.held_out["labels"]
-        batches = self._batches(lambda x: (float(x.loss()), keep(x)), model, features, labels)
-        held_out = self._mean([loss for loss, _ in batches], labels)
-        loss = held_out if features is self.features else self.loss(model)
-        return {"loss": loss, HELD_OUT_LOSS: held_out}, [kept for _, kept in batches]
+
+        def summarize(batch: Forward) -> tuple[float, T]:
+            return float(batch.loss()), keep(batch)
+
+        batches = self._batches(summarize, model, features, labels)
+        held_out_loss = self._mean([loss for loss, _ in batches], labels)
+        # With federated data, the server's test set also serves as its training data.
+        training_loss = held_out_loss if features is self.features else self.loss(model)
+        metrics = {"loss": training_loss, HELD_OUT_LOSS: held_out_loss}
+        return metrics, [kept for _, kept in batches]
 
     def _mean(self, batch_means: Sequence[float], labels: Vector) -> float:
+        """Combine the mean losses of the chunks of these samples."""
         terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
-        return sum(x * count for x, count in zip(batch_means, terms, strict=True)) / sum(terms)
+        total = sum(mean * count for mean, count in zip(batch_means, terms, strict=True))
+        return total / sum(terms)
 
     def _batches(
         self, function: Callable[[Forward], T], model: Vector, features: Vector, labels: Vector
@@ -231,15 +277,23 @@ class TorchObjective(SampleObjective):
 
         def compute(i: int, replica: Replica) -> T:
             members = everything[chunks[i]]
-            return self._apply(function, replica, (features[members], labels[members]), members)
+            batch = features[members], labels[members]
+            return self._apply(function, replica, batch, key=members)
 
         results = []
-        every = math.ceil(_LOG_EVERY / self._activations / self._chunk)
+        log_interval = math.ceil(_LOG_EVERY / self._sample_activations / self._chunk)
+        is_slow = len(chunks) > log_interval
         for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
             results.append(result)
-            if len(chunks) > every and (i % every == 0 or i == len(chunks) - 1):
+            is_last = i == len(chunks) - 1
+            if is_slow and (i % log_interval == 0 or is_last):
                 logger.info("evaluated %d of %d samples", chunks[i].stop, len(labels))
         return results
+
+    def _run_all(self, compute: Callable[[int, Replica], None], count: int, model: Vector) -> None:
+        """Run `_map` in training mode, and wait for all calls."""
+        for _ in self._map(compute, count, model, training=True):
+            pass
 
     def _map(
         self, compute: Callable[[int, Replica], T], count: int, model: Vector, *, training: bool
@@ -270,17 +324,20 @@ class TorchObjective(SampleObjective):
             return forward()
         # The seed includes the model, so dropout differs between rounds with the same samples.
         entropy = [checksum(replica.parameters), *key.tolist()]
-        (seed,) = SeedSequence(entropy).generate_state(1, np.uint64)
+        seed = SeedSequence(entropy).generate_state(1, np.uint64)[0]
         return run_seeded(int(seed), device, forward, self._inner_threads)
 
     def _chunks(self, count: int, training: bool = False) -> list[slice]:
         """The parts of a batch whose losses are computed separately, to bound the memory."""
-        is_whole = self._has_custom_loss or self._is_whole(training)
-        return even_slices(count, max(count, 1) if is_whole else self._chunk)
+        if self._has_custom_loss or self._needs_whole_batches(training):
+            return even_slices(count, limit=max(count, 1))
+        return even_slices(count, limit=self._chunk)
 
-    def _is_whole(self, training: bool) -> bool:
+    def _needs_whole_batches(self, training: bool) -> bool:
         """Return True if the module needs whole batches, as BatchNorm does in training."""
-        return self._needs_batch[training] or (training and bool(self._network.buffers.names))
+        if training:
+            return self._trains_on_whole_batches or bool(self._network.buffers.names)
+        return self._evaluates_whole_batches
 
 
 def even_slices(count: int, limit: int) -> list[slice]:
@@ -291,4 +348,6 @@ def even_slices(count: int, limit: int) -> list[slice]:
 
 def joined(batches: Sequence[Any]) -> Any:
     """Concatenate tensors, or nested tuples and dictionaries of tensors."""
-    return batches[0] if len(batches) == 1 else tree_map(lambda *x: torch.cat(x), *batches)
+    if len(batches) == 1:
+        return batches[0]
+    return tree_map(lambda *tensors: torch.cat(tensors), *batches)

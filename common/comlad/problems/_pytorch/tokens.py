@@ -18,12 +18,14 @@ from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import load_module, load_tokenizer, with_lora
 from comlad.problems._pytorch.network import Forward
-from comlad.problems._pytorch.objective import TorchObjective, joined
+from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, joined
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import array_error
 
 # The length of the sequences used to test a module.
 _EXAMPLE_LENGTH = 4
+# Logits that differ by at most this many machine epsilons count as equal.
+_ROUNDING_TOLERANCE = 64
 
 
 class _Traits(NamedTuple):
@@ -45,21 +47,32 @@ class TokenObjective(TorchObjective):
         ids = self.features
         labels = self.labels
         self.length = length
-        if not (ids.dtype == labels.dtype == "i8" and ids.ndim == 2 and ids.shape == labels.shape):
+        are_int64 = ids.dtype == np.int64 and labels.dtype == np.int64
+        if not are_int64 or ids.ndim != 2 or ids.shape != labels.shape:
             raise array_error("labels", "must match the token ids: int64 of shape (m, length)")
-        example = np.tile(np.arange(min(_EXAMPLE_LENGTH, self.length)) % 2, (2, 1))
-        self._start(example, example, example.shape, self.length / example.shape[1])
+
+        example_length = min(_EXAMPLE_LENGTH, length)
+        sequence = np.arange(example_length) % 2  # every vocabulary has the ids 0 and 1
+        example = np.tile(sequence, (EXAMPLE_SAMPLES, 1))
+        self._start(example, example, shape=example.shape, ratio=length / example_length)
         self._traits: _Traits = self._network.traits
         self._vocabulary = self._network.output_shape[-1]
-        for part in filter(None, (data.train, data.held_out)):
-            self._check_tokens(part["features"], part["labels"])
+
+        for arrays in (data.train, data.held_out):
+            if arrays:
+                self._check_tokens(arrays["features"], arrays["labels"])
 
     def with_flipped_labels(self) -> Self:
         flipped = self._vocabulary - 1 - self.labels
         return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
 
     def token_ids(self, key: str, text: str | Sequence[int]) -> Indices:
-        """Tokenize the `key` of a backdoor trigger; raises ConfigError if it does not fit."""
+        """Tokenize the text of a backdoor trigger, or validate its token ids.
+
+        Raises:
+            ConfigError: The model is not causal, or a token is outside its vocabulary. The error
+                names the setting `key`.
+        """
         if not self._traits.shifts or self._traits.looks_ahead:
             raise ConfigError("requires a causal language model", code="conflict")
         ids: Any = text
@@ -67,6 +80,7 @@ class TokenObjective(TorchObjective):
             tokenizer = load_tokenizer(self._problem)
             require(tokenizer is not None, key, text, "must be token ids: there is no tokenizer")
             ids = tokenizer(text, add_special_tokens=False)["input_ids"]
+
         count = min(self._traits.ids, self._vocabulary)
         fits = len(ids) > 0 and min(ids) >= 0 and max(ids) < count
         require(fits, key, text, f"must consist of tokens with ids from 0 to {count - 1}")
@@ -76,36 +90,47 @@ class TokenObjective(TorchObjective):
         """Per sequence, 1 if greedy decoding yields all labels, otherwise 0; NaN if undefined."""
 
         def matches(batch: Forward) -> Any:
-            (best, tokens) = batch.outputs[:, :-1].max(dim=-1)
-            wanted = batch.targets[:, 1:]
-            is_match = ((tokens == wanted) | (wanted == IGNORED)).all(dim=1).float()
-            return is_match.masked_fill(best.isnan().any(dim=1), np.nan).cpu().numpy()
+            best_logits, predicted = batch.outputs[:, :-1].max(dim=-1)
+            expected = batch.targets[:, 1:]
+            is_correct = (predicted == expected) | (expected == IGNORED)
+            is_undefined = best_logits.isnan().any(dim=1)
+            results = is_correct.all(dim=1).float()
+            return results.masked_fill(is_undefined, np.nan).cpu().numpy()
 
         return np.concatenate(self._batches(matches, model, ids, labels), dtype=np.float64)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
-        metrics, kept = self._evaluate_held_out(model, self._metric_inputs())
+
+        metrics, batches = self._evaluate_held_out(model, keep=self._metric_inputs())
         with np.errstate(over="ignore"):
             metrics["perplexity"] = float(np.exp(metrics[HELD_OUT_LOSS]))
-        return metrics | (self._problem.custom_metrics(*joined(kept)) if kept[0] else {})
+        if self._problem.metric is not None:
+            logits, labels = joined(batches)
+            metrics |= self._problem.custom_metrics(logits, labels)
+        return metrics
 
     def _metric_inputs(self) -> Callable[[Forward], tuple[Any, ...]]:
         """A function that pads the logits and labels of a batch, if a custom metric needs them."""
-        if (metric := self._problem.metric) is None:
+        metric = self._problem.metric
+        if metric is None:
             return lambda _: ()
+
         ids = self.held_out["features"]
-        longest = int((ids != PADDING).sum(axis=1).max())
+        longest = _longest_sequence(ids)
+        sequence_bytes = 4 * longest * self._vocabulary  # of float32 logits
         # Joining the batches doubles their memory; use at most half of the host's.
-        fitting = psutil.virtual_memory().total // (16 * longest * self._vocabulary)
+        fitting = psutil.virtual_memory().total // (4 * sequence_bytes)
         if len(ids) > fitting:
             reason = f"takes the logits of all {len(ids)} sequences, which do not fit into memory"
             raise setting_error("metric", metric, f"{reason}; set [evaluation] samples = {fitting}")
 
         def padded(batch: Forward) -> tuple[Any, ...]:
-            right = 0, longest - batch.targets.shape[1]
-            return F.pad(batch.outputs, (0, 0, *right)), F.pad(batch.targets, right, value=IGNORED)
+            missing = longest - batch.targets.shape[1]
+            logits = F.pad(batch.outputs, (0, 0, 0, missing))  # pads the sequence axis
+            labels = F.pad(batch.targets, (0, missing), value=IGNORED)
+            return logits, labels
 
         return padded
 
@@ -121,36 +146,47 @@ class TokenObjective(TorchObjective):
             (directory / "README.md").unlink(missing_ok=True)  # a template that leaks a local path
         elif not super().export(model, directory):
             return False
-        if (tokenizer := load_tokenizer(problem)) is not None:
+
+        tokenizer = load_tokenizer(problem)
+        if tokenizer is not None:
             tokenizer.save_pretrained(directory)
         return True
 
     def _build(self) -> Any:
         problem = self._problem
         module = load_module(problem, "AutoModelForCausalLM")
-        limit = getattr(getattr(module, "config", None), "max_position_embeddings", None) or 0
-        requirement = f"must be at most the model's context length ({limit})"
-        require(not 0 < limit < self.length, "length", self.length, requirement)
+        config = getattr(module, "config", None)
+        limit = getattr(config, "max_position_embeddings", None) or 0
+        if limit > 0:
+            requirement = f"must be at most the model's context length ({limit})"
+            require(self.length <= limit, "length", self.length, requirement)
+
         if getattr(module, "loss_type", "") is None:
             module.loss_type = "ForCausalLM"  # use transformers' default without its warning
-        return with_lora(module, problem.lora, None if is_reference(problem.model) else "CAUSAL_LM")
+        task = None if is_reference(problem.model) else "CAUSAL_LM"
+        return with_lora(module, problem.lora, task)
 
     def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
-        longest = int((features != PADDING).sum(axis=1).max())
-        ids, targets = (torch.tensor(x[:, :longest], device=device) for x in (features, labels))
+        longest = _longest_sequence(features)
+        ids = torch.tensor(features[:, :longest], device=device)
+        targets = torch.tensor(labels[:, :longest], device=device)
         mask = (ids != PADDING).long()
-        ids = ids.clamp(min=0)
+        ids = ids.clamp(min=0)  # padding needs a valid token id
+
         base = module.get_base_model() if hasattr(module, "get_base_model") else module
         accepted = inspect.signature(base.forward).parameters
         if "labels" in accepted:
             options = {"use_cache": False} if "use_cache" in accepted else {}
             outputs = module(input_ids=ids, attention_mask=mask, labels=targets, **options)
-            return Forward(outputs.logits, targets, lambda: outputs.loss)
+            return Forward(outputs.logits, targets, loss=lambda: outputs.loss)
+
         logits = module(ids)
-        following = F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
-        return Forward(
-            logits, targets, lambda: F.cross_entropy(logits.flatten(0, 1).float(), following)
-        )
+        next_tokens = F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
+
+        def loss() -> Any:
+            return F.cross_entropy(logits.flatten(0, 1).float(), next_tokens)
+
+        return Forward(logits, targets, loss)
 
     def _check(self, module: Any, example: Forward) -> _Traits:
         shape = tuple(getattr(example.outputs, "shape", ()))
@@ -163,40 +199,75 @@ class TokenObjective(TorchObjective):
         if not (torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad):
             reason = f"returned the loss {loss}; expected a scalar tensor"
             raise setting_error("model", name, reason, "wrong-type")
-        other = ids.copy()
-        first_only = np.full_like(ids, IGNORED)
-        other[:, -1] = 1 - ids[:, -1]
-        first_only[:, 0] = 0
+        return self._find_traits(module, ids, vocabulary=shape[-1])
+
+    def _find_traits(self, module: Any, ids: Indices, vocabulary: int) -> _Traits:
+        """Run two batches that differ only in their last tokens, and label only the first ones."""
+        altered_ids = ids.copy()
+        altered_ids[:, -1] = 1 - ids[:, -1]
+        labels = np.full_like(ids, IGNORED)
+        labels[:, 0] = 0
         with torch.no_grad():
-            one, two = (self._forward(module, x, first_only, "cpu") for x in (ids, other))
+            original = self._forward(module, ids, labels, "cpu")
+            altered = self._forward(module, altered_ids, labels, "cpu")
+
             # Not exactly 0 in a mixture of experts, where rounding depends on an expert's batch.
-            change = (one.outputs - two.outputs)[:, :-1].abs().max() / one.outputs.abs().max()
-            looks_ahead = bool(change > 64 * torch.finfo(one.outputs.dtype).eps)
-            shifts = not one.loss() > 0  # the mean over zero tokens is NaN or 0
+            earlier_changes = (original.outputs - altered.outputs)[:, :-1]
+            relative_change = earlier_changes.abs().max() / original.outputs.abs().max()
+            tolerance = _ROUNDING_TOLERANCE * torch.finfo(original.outputs.dtype).eps
+            looks_ahead = bool(relative_change > tolerance)
+
+            # If the first label is unused, the loss is a mean over no tokens, which is NaN or 0.
+            uses_first_label = bool(original.loss() > 0)
+
         # bfloat16 rounding can hide the change, so also ask transformers' attention layers.
-        looks_ahead |= {x.is_causal for x in module.modules() if hasattr(x, "is_causal")} == {False}
-        tables = [x.num_embeddings for x in module.modules() if hasattr(x, "num_embeddings")]
-        if hasattr(module, "get_input_embeddings"):
-            tables = [len(module.get_input_embeddings().weight)]
-        return _Traits(max(tables, default=shape[-1]), shifts, looks_ahead)
+        causal_flags = {
+            layer.is_causal for layer in module.modules() if hasattr(layer, "is_causal")
+        }
+        if causal_flags == {False}:
+            looks_ahead = True
+        return _Traits(
+            ids=_input_vocabulary(module, default=vocabulary),
+            shifts=not uses_first_label,
+            looks_ahead=looks_ahead,
+        )
 
     def _check_tokens(self, ids: Vector, labels: Vector) -> None:
-        name = self._problem.model
         is_labelled = labels != IGNORED
-        if not is_labelled[:, 1:].any(axis=1).all():
+        has_target = is_labelled[:, 1:].any(axis=1)
+        if not has_target.all():
             raise array_error("labels", "has a sequence with no label after its first token")
-        for what, values, count in (
-            ("token id", ids[ids != PADDING], self._traits.ids),
-            ("label", labels[is_labelled], self._vocabulary),
-        ):
-            if (wrong := values[(values < 0) | (values >= count)]).size:
-                reason = f"accepts {what}s from 0 to {count - 1}, but the data contains {wrong[0]}"
-                raise setting_error("model", name, reason, "mismatch")
+        self._check_range("token ids", ids[ids != PADDING], count=self._traits.ids)
+        self._check_range("labels", labels[is_labelled], count=self._vocabulary)
+
         sees_labels = self._traits.looks_ahead or not self._traits.shifts
         if sees_labels and (ids == labels)[is_labelled].all():
             reason = "can see the tokens that it must predict, and would learn to copy them"
             fix = "use a causal model, or labels that differ from the input"
-            raise setting_error("model", name, f"{reason}; {fix}", "conflict")
+            raise setting_error("model", self._problem.model, f"{reason}; {fix}", "conflict")
+
+    def _check_range(self, description: str, values: Vector, count: int) -> None:
+        wrong = values[(values < 0) | (values >= count)]
+        if wrong.size:
+            reason = (
+                f"accepts {description} from 0 to {count - 1}, but the data contains {wrong[0]}"
+            )
+            raise setting_error("model", self._problem.model, reason, "mismatch")
 
     def _terms(self, labels: Vector) -> int:
-        return int((labels[:, int(self._traits.shifts) :] != IGNORED).sum())
+        if self._traits.shifts:
+            labels = labels[:, 1:]
+        return int((labels != IGNORED).sum())
+
+
+def _longest_sequence(ids: Vector) -> int:
+    """The number of tokens in the longest row, excluding padding."""
+    return int((ids != PADDING).sum(axis=1).max())
+
+
+def _input_vocabulary(module: Any, default: int) -> int:
+    """The number of token ids that a module's embedding accepts."""
+    if hasattr(module, "get_input_embeddings"):
+        return len(module.get_input_embeddings().weight)
+    sizes = [layer.num_embeddings for layer in module.modules() if hasattr(layer, "num_embeddings")]
+    return int(max(sizes, default=default))
