@@ -35,13 +35,18 @@ def write_model_directory(
     """
     directory.mkdir(parents=True, exist_ok=True)
     tables = tomli_w.dumps({"problem": PROBLEMS.write(problem)})
-    (file := directory / "experiment.toml").write_text(tables, "utf-8")
+    experiment_file = directory / "experiment.toml"
+    experiment_file.write_text(tables, "utf-8")
     if description:
         (directory / "model.json").write_text(json.dumps(description, indent=2) + "\n", "utf-8")
+
     if len(buffers):
         np.save(directory / "buffers.npy", buffers)
-    write_network(directory / EXPORTED, objective.with_buffers(buffers), model, mode_of=file)
-    with replacing(directory / "model.npy") as stream:  # last: it marks the directory as complete
+    trained = objective.with_buffers(buffers)
+    write_network(directory / EXPORTED, trained, model, mode_of=experiment_file)
+
+    # Write model.npy last, because it marks the directory as complete.
+    with replacing(directory / "model.npy") as stream:
         np.save(stream, model)
 
 

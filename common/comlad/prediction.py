@@ -83,30 +83,39 @@ class Model:
             ConfigError: The samples cannot be read or do not fit the model.
         """
         encoding = self.encoding
-        source, found = read_new_samples(samples, encoding.label, encoding.columns)
-        features = encoding.arranged_features(source, found)
-        known = np.zeros(len(features))
-        unscored = "not every sample has a label"
+        source, raw = read_new_samples(samples, encoding.label, encoding.columns)
+        features = encoding.arranged_features(source, raw)
+
+        true_labels = np.zeros(len(features))  # a placeholder, unless the samples can be scored
+        unscored = ""
         if encoding.classes is None and self.problem.has_raw_labels():
             unscored = "only the custom loss defines how outputs relate to labels"
-        elif found.has_labels:
+        elif not raw.has_labels:
+            unscored = "not every sample has a label"
+        else:
             try:
-                known = encoding.arranged_labels(source, found.labels)
-                unscored = ""
+                true_labels = encoding.arranged_labels(source, raw.labels)
             except ConfigError as error:  # an unknown label only prevents scoring
                 unscored = str(error)
-        arrays = self.problem.encoded(encoding, features, known)
+
+        arrays = self.problem.encoded(encoding, features, true_labels)
         outputs = self._outputs(arrays["features"])
         for warning in self._warnings(features, arrays["features"]):
             logger.warning("%s", warning)
-        metrics = scores(outputs, arrays["labels"], encoding) if not unscored else {}
-        probabilities = None
+
+        metrics = {}
         recall = {}
-        if encoding.classes is not None:
-            odds = np.exp(outputs - outputs.max(axis=1, keepdims=True), dtype=np.float64)
-            probabilities = odds / odds.sum(axis=1, keepdims=True)
-            recall = recalls(outputs, known, encoding.classes) if not unscored else {}
-        return Prediction(encoding.decoded(outputs), probabilities, metrics, recall, unscored)
+        if not unscored:
+            metrics = scores(outputs, arrays["labels"], encoding)
+            if encoding.classes is not None:
+                recall = recalls(outputs, true_labels, encoding.classes)
+        return Prediction(
+            labels=encoding.decoded(outputs),
+            probabilities=None if encoding.classes is None else _softmax(outputs),
+            metrics=metrics,
+            recall=recall,
+            unscored=unscored,
+        )
 
     def to_sklearn(self) -> Any:
         """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
@@ -122,10 +131,12 @@ class Model:
         if not isinstance(problem, LinearProblem) or not is_tabular:
             message = "only linear models on tabular data, without unit_rows, can be converted"
             raise ConfigError(message, code="conflict")
+
         coefficients = problem.coefficients(self.parameters, encoding.shape[0])
         means, factors = _affine(encoding)
         weights = coefficients[:-1].T * factors
         bias = coefficients[-1] - (weights * means).sum(axis=1)
+
         if encoding.classes is None:
             estimator = LinearRegression()
             unit = encoding.label_scale.deviations[0] if encoding.label_scale else 1
@@ -138,9 +149,10 @@ class Model:
             estimator.classes_ = encoding.class_values[order]
             weights = weights[order]
             bias = bias[order]
-            if len(order) == 2:
+            if len(order) == 2:  # a binary estimator has one row, for the log-odds
                 weights = np.diff(weights, axis=0)
                 bias = np.diff(bias)
+
         estimator.coef_ = weights
         estimator.intercept_ = bias
         estimator.n_features_in_ = encoding.shape[0]
@@ -167,8 +179,12 @@ class Model:
         if far := far_columns(self.encoding, features):
             yield f"{far}: the values are far outside the training range; check the units"
         if self.largest:
-            factor = (largest := _largest(inputs)) / self.largest
-            if factor > _MAX_FACTOR or (features.ndim > 2 and factor < 1 / _MAX_FACTOR):
+            largest = _largest(inputs)
+            factor = largest / self.largest
+            are_images = features.ndim > 2
+            is_too_large = factor > _MAX_FACTOR
+            is_too_small = are_images and factor < 1 / _MAX_FACTOR
+            if is_too_large or is_too_small:
                 yield (
                     f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
                     "use the same range (only uint8 images are divided by 255)"
@@ -182,26 +198,35 @@ def load_model(directory: str | Path) -> Model:
     Raises ConfigError if the directory contains no model that predicts labels.
     """
     directory = Path(directory)
-    if not (file := directory / "model.json").is_file():
+    description_file = directory / "model.json"
+    if not description_file.is_file():
         hint = "it is written when a classification or regression run finishes"
-        raise ConfigError(f"{file} does not exist; {hint}", code="unreadable")
-    with reading(file):
-        description = json.loads(file.read_text("utf-8"))
+        raise ConfigError(f"{description_file} does not exist; {hint}", code="unreadable")
+    with reading(description_file):
+        description = json.loads(description_file.read_text("utf-8"))
         encoding = Encoding.from_json(description)
     with reading(directory / "model.npy"):
         parameters = np.load(directory / "model.npy", allow_pickle=False)
-    table = read_toml(directory / "experiment.toml").get("problem", {})
-    with error_context(f"{directory / 'experiment.toml'}: [problem]"):
-        kept = {key: value for key, value in table.items() if key not in _DATA_KEYS}
-        problem: Any = PROBLEMS.read(load_references(kept, directory))
-        objective = problem.objective(evaluation_data(problem, encoding, {}, 1))
+
+    experiment_file = directory / "experiment.toml"
+    table = read_toml(experiment_file).get("problem", {})
+    with error_context(f"{experiment_file}: [problem]"):
+        settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
+        problem: Any = PROBLEMS.read(load_references(settings, directory))
+        objective = problem.objective(evaluation_data(problem, encoding, test={}, subsets=1))
     if parameters.shape != (objective.dimension,):
         expected = f"experiment.toml describes {objective.dimension} parameters"
         message = f"model.npy has shape {parameters.shape}, but {expected}"
         raise ConfigError(message, code="mismatch")
+
     buffers = read_start_buffers(str(directory), objective.initial_buffers())
-    objective = objective.with_buffers(buffers)
-    return Model(problem, objective, encoding, parameters, description.get("largest"))
+    return Model(
+        problem=problem,
+        objective=objective.with_buffers(buffers),
+        encoding=encoding,
+        parameters=parameters,
+        largest=description.get("largest"),
+    )
 
 
 def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
@@ -210,25 +235,39 @@ def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[
     encoding = prepared.data.encoding
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None
+
     means, factors = _affine(encoding)
+    classes = encoding.class_values.tolist() if encoding.classes else None
+    label_scale = np.concatenate(encoding.label_scale).tolist() if encoding.label_scale else None
+    deviations = encoding.scales.deviations.tolist() if encoding.scales else None
     held_out = prepared.data.held_out
+    largest = None
+    if held_out and not encoding.scales:
+        largest = _largest(held_out["features"])
+
     description = {
         "kind": PROBLEMS.kind_of(problem),
         "label": encoding.label,
-        "classes": encoding.classes and encoding.class_values.tolist(),
-        "label_scale": encoding.label_scale and np.concatenate(encoding.label_scale).tolist(),
+        "classes": classes,
+        "label_scale": label_scale,
         "columns": encoding.columns,
         "shape": encoding.shape,
         "means": means.tolist(),
-        "deviations": encoding.scales and encoding.scales.deviations.tolist(),
+        "deviations": deviations,
         "factors": factors.tolist(),
-        "largest": _largest(held_out["features"]) if held_out and not encoding.scales else None,
+        "largest": largest,
     }
     if isinstance(problem, LinearProblem) and np.isfinite(parameters).all():
-        *weights, bias = problem.coefficients(parameters, prod(encoding.shape)).tolist()
-        unit_rows = getattr(problem, "unit_rows", False)
-        description |= {"unit_rows": unit_rows, "weights": weights, "bias": bias}
+        coefficients = problem.coefficients(parameters, prod(encoding.shape))
+        description["unit_rows"] = getattr(problem, "unit_rows", False)
+        description["weights"] = coefficients[:-1].tolist()
+        description["bias"] = coefficients[-1].tolist()
     return description
+
+
+def _softmax(logits: NDArray[Any]) -> NDArray[np.float64]:
+    odds = np.exp(logits - logits.max(axis=1, keepdims=True), dtype=np.float64)
+    return np.asarray(odds / odds.sum(axis=1, keepdims=True))
 
 
 def _largest(inputs: NDArray[Any]) -> float:

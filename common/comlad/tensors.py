@@ -24,10 +24,21 @@ BUFFERS = r"running_(mean|var)|moving_(mean|variance)|batch_stats"
 # The key of `save_tensors` in the metadata of a safetensors file.
 _METADATA = "comlad"
 _IF_CONSTANT = "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
-_DTYPES = {"BOOL": "?", "BF16": "<u2"} | {
-    f"{kind}{8 * size}": f"<{kind.lower()}{size}"
-    for kind, sizes in (("F", (2, 4, 8)), ("I", (1, 2, 4, 8)), ("U", (1, 2, 4, 8)))
-    for size in sizes
+# The numpy dtype for each dtype of the safetensors format.
+_DTYPES = {
+    "BOOL": "?",
+    "BF16": "<u2",  # numpy has no bfloat16, so `_array` converts the bits
+    "F16": "<f2",
+    "F32": "<f4",
+    "F64": "<f8",
+    "I8": "<i1",
+    "I16": "<i2",
+    "I32": "<i4",
+    "I64": "<i8",
+    "U8": "<u1",
+    "U16": "<u2",
+    "U32": "<u4",
+    "U64": "<u8",
 }
 
 Array = NDArray[Any]
@@ -52,30 +63,36 @@ class Layout:
         """Read the result of `to_json`; raises ConfigError if it is malformed."""
         try:
             table = json.loads(text)
-            parameters, buffers = (
-                {name: tuple(map(int, shape)) for name, shape in table[part].items()}
-                for part in ("parameters", "buffers")
-            )
-            sizes = [size for shape in (*parameters.values(), *buffers.values()) for size in shape]
-            if table["dtype"] not in ("float32", "float64") or min(sizes, default=0) < 0:
+            parameters = _parse_shapes(table["parameters"])
+            buffers = _parse_shapes(table["buffers"])
+            shapes = [*parameters.values(), *buffers.values()]
+            has_negative_size = any(min(shape, default=0) < 0 for shape in shapes)
+            if table["dtype"] not in ("float32", "float64") or has_negative_size:
                 raise ValueError("a type or a shape is invalid")
+
             types = table["integers"]
             integers = {name: np.dtype(types[name]).name for name in buffers if name in types}
-            return cls(parameters, buffers, integers, table["dtype"], table["frozen"])
+            return cls(parameters, buffers, integers, dtype=table["dtype"], frozen=table["frozen"])
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"the list of the model's tensors is malformed: {error}") from error
 
 
+def _parse_shapes(table: Mapping[str, Any]) -> Shapes:
+    return {name: tuple(map(int, shape)) for name, shape in table.items()}
+
+
 def total_size(shapes: Shapes) -> int:
-    return sum(map(prod, shapes.values()))
+    """The number of values in all tensors, which is the length of their flat vector."""
+    return sum(prod(shape) for shape in shapes.values())
 
 
 def views(shapes: Shapes, vector: Array) -> Iterator[tuple[str, Array]]:
     """Yield the name of each tensor, and its part of a flat vector in the tensor's shape."""
     start = 0
     for name, shape in shapes.items():
-        yield name, vector[start : start + prod(shape)].reshape(shape)
-        start += prod(shape)
+        stop = start + prod(shape)
+        yield name, vector[start:stop].reshape(shape)
+        start = stop
 
 
 def flatten(shapes: Shapes, arrays: Mapping[str, Array], dtype: str) -> Array:
@@ -87,8 +104,13 @@ def flatten(shapes: Shapes, arrays: Mapping[str, Array], dtype: str) -> Array:
 
 
 def is_buffer(name: str, array: Array, pattern: str = BUFFERS) -> bool:
-    """Return True for integer arrays, and if a nonempty regular expression matches the name."""
-    return array.dtype.kind != "f" or bool(pattern and re.search(pattern, name))
+    """Return True if a tensor is not floating-point, or if its name matches the pattern.
+
+    `pattern` is a regular expression; an empty one matches nothing.
+    """
+    if array.dtype.kind != "f":
+        return True
+    return bool(pattern) and re.search(pattern, name) is not None
 
 
 def save_tensors(
@@ -107,49 +129,68 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
 
     Raises ConfigError if the file is unreadable, has no parameters, or has non-finite values.
     """
+    arrays, metadata = _read_safetensors(path)
+    default_buffers = [name for name, array in arrays.items() if is_buffer(name, array)]
+    buffer_names = metadata.get("buffers", default_buffers)
+    buffers = {name: array.shape for name, array in arrays.items() if name in buffer_names}
+    parameters = {name: array.shape for name, array in arrays.items() if name not in buffers}
+    if not total_size(parameters):
+        raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
+
+    parameter_dtypes = {arrays[name].dtype for name in parameters}
+    dtype = np.result_type(np.float32, *parameter_dtypes)
+    integers = {name: arrays[name].dtype.name for name in buffers if arrays[name].dtype.kind != "f"}
+    for name, integer_dtype in integers.items():
+        round_trip = arrays[name].astype(dtype).astype(integer_dtype)
+        if (round_trip != arrays[name]).any():
+            message = f"tensor {name!r} has integers that {dtype} cannot hold; {_IF_CONSTANT}"
+            raise ConfigError(message, code="wrong-type")
+
+    layout = Layout(parameters, buffers, integers, dtype=dtype.name, frozen=metadata.get("frozen"))
+    return layout, arrays
+
+
+def _read_safetensors(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
+    """Return a file's arrays, sorted by name, and the metadata that `save_tensors` wrote."""
     # The library's numpy reader cannot load bfloat16.
     from safetensors import SafetensorError, deserialize, safe_open
 
     try:
         tensors = deserialize(read_file(path))  # type: ignore[no-untyped-call]
-        arrays = {name: _array(name, each) for name, each in sorted(tensors)}
+        arrays = {name: _array(name, tensor) for name, tensor in sorted(tensors)}
         with safe_open(path, "numpy") as file:
-            metadata = json.loads((file.metadata() or {}).get(_METADATA, "{}"))
+            file_metadata = file.metadata() or {}
     except SafetensorError as error:
         message = f"{path} is not a safetensors file ({error}); create it with comlad.save_initial"
         raise ConfigError(message, code="unreadable") from error
-    listed = metadata.get("buffers", [name for name in arrays if is_buffer(name, arrays[name])])
-    buffers = {name: array.shape for name, array in arrays.items() if name in listed}
-    parameters = {name: array.shape for name, array in arrays.items() if name not in buffers}
-    if not total_size(parameters):
-        raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
-    dtype = np.result_type(np.float32, *{arrays[name].dtype for name in parameters})
-    integers = {name: arrays[name].dtype.name for name in buffers if arrays[name].dtype.kind != "f"}
-    for name, kind in integers.items():
-        if (arrays[name].astype(dtype).astype(kind) != arrays[name]).any():
-            message = f"tensor {name!r} has integers that {dtype} cannot hold; {_IF_CONSTANT}"
-            raise ConfigError(message, code="wrong-type")
-    return Layout(parameters, buffers, integers, dtype.name, metadata.get("frozen")), arrays
+    return arrays, json.loads(file_metadata.get(_METADATA, "{}"))
 
 
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Convert a user's metrics to floats; raises ConfigError unless they are named scalars."""
     try:
-        return {name: float(x.item() if hasattr(x, "item") else x) for name, x in metrics.items()}
+        numbers = {}
+        for name, value in metrics.items():
+            scalar = value.item() if hasattr(value, "item") else value
+            numbers[name] = float(scalar)
+        return numbers
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
         message = f'metrics must be numbers by name, such as {{"accuracy": 0.9}} ({error})'
         raise ConfigError(message, key="metrics", code="wrong-type") from error
 
 
 def is_torch(value: object) -> bool:
+    """Return True for a PyTorch tensor, without importing PyTorch."""
     return hasattr(value, "new_tensor")
 
 
 def to_numpy(value: Any) -> Array:
     """Convert a tensor or an array. Half-precision tensors become float32."""
-    if is_torch(value) and value.is_floating_point() and value.element_size() < 4:
+    if not is_torch(value):
+        return np.asarray(value)
+    if value.is_floating_point() and value.element_size() < 4:
         value = value.float()  # numpy has no bfloat16
-    return np.asarray(value.numpy(force=True) if is_torch(value) else value)
+    return np.asarray(value.numpy(force=True))
 
 
 def to_array(name: str, values: Any) -> NDArray[np.floating]:
@@ -160,10 +201,14 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
     """
     try:
         if _first_tensor(values) is not None:
-            is_list = isinstance(values, list | tuple)
-            values = [*map(to_numpy, values)] if is_list else to_numpy(values)
+            if isinstance(values, list | tuple):
+                values = [to_numpy(item) for item in values]
+            else:
+                values = to_numpy(values)
         array = np.asarray(values)
-        return array if array.dtype == np.float32 else np.asarray(array, np.float64)
+        if array.dtype == np.float32:
+            return array
+        return np.asarray(array, np.float64)
     except (TypeError, ValueError) as error:
         message = f"{name} cannot be converted to an array of numbers: {error}"
         raise ConfigError(message, key=name, code="wrong-type") from error
@@ -171,7 +216,8 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
 
 def to_type_of(original: object, array: NDArray[Any]) -> Any:
     """If `original` holds tensors, convert the array to their device and floating-point dtype."""
-    if (tensor := _first_tensor(original)) is None:
+    tensor = _first_tensor(original)
+    if tensor is None:
         return array
     dtype = tensor.dtype if tensor.is_floating_point() else None
     # Copy, because an aggregator may return a row of its input.
@@ -182,11 +228,13 @@ def _first_tensor(values: object) -> Any:
     if "torch" not in sys.modules:  # a caller with tensors has imported it
         return None
     items = values if isinstance(values, list | tuple) else [values]
-    return next(filter(is_torch, items), None)
+    return next((item for item in items if is_torch(item)), None)
 
 
 def _array(name: str, tensor: Mapping[str, Any]) -> Array:
-    if (kind := tensor["dtype"]) not in _DTYPES:
+    """Convert one entry of safetensors' `deserialize` to an array of finite values."""
+    kind = tensor["dtype"]
+    if kind not in _DTYPES:
         message = f"tensor {name!r} has the type {kind}, which cannot be trained; use float32"
         raise ConfigError(message, code="wrong-type")
     array = np.frombuffer(tensor["data"], _DTYPES[kind])
