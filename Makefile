@@ -164,19 +164,20 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 
 # These targets write pages to docs/. Finished runs are cached there (ignored by git).
 audits: $(VENV)/.lab
-	$(BIN)/comlad study audits.toml audits-adaptive.toml audits-rare.toml --out docs/results/audits
+	$(BIN)/comlad study $(patsubst %,docs/results/audits/%.toml,audits audits-adaptive audits-rare) \
+	  --out docs/results/audits
 
 backdoors: $(VENV)/.torch
-	$(BIN)/comlad study backdoors.toml backdoors-audits.toml docs/results/backdoors/*.toml \
-	  --out docs/results/backdoors
+	$(BIN)/comlad study $(patsubst %,docs/results/backdoors/%.toml,backdoors backdoors-audits attacks \
+	  nnm other-defenses) --out docs/results/backdoors
 	$(BIN)/python docs/results/backdoors/summary.py
 
 robustness: $(VENV)/.lab
-	$(BIN)/comlad study robustness.toml --out docs/results/robustness
+	$(BIN)/comlad study docs/results/robustness/robustness.toml --out docs/results/robustness
 
 hospitals: $(VENV)/.lab
-	$(BIN)/comlad study hospitals.toml specialised-hospitals.toml unequal-sites.toml \
-	  unequal-hospitals.toml --out docs/results/hospitals
+	$(BIN)/comlad study $(patsubst %,docs/results/hospitals/%.toml,hospitals specialised-hospitals \
+	  unequal-sites unequal-hospitals) --out docs/results/hospitals
 
 fine-tuning: $(VENV)/.torch
 	$(BIN)/python docs/results/fine-tuning/german.py
@@ -185,15 +186,16 @@ fine-tuning: $(VENV)/.torch
 	  "$(abspath $(BIN))/comlad" study $$study.toml --out $$study || exit 1; done
 
 networks: $(VENV)/.torch
-	$(BIN)/comlad study networks.toml $(addprefix networks-,attacks splits bytes cnn) \
-	  --out docs/results/networks
+	$(BIN)/comlad study $(patsubst %,docs/results/networks/%.toml,networks networks-attacks \
+	  networks-splits networks-bytes networks-cnn) --out docs/results/networks
 
 privacy: $(VENV)/.torch
-	$(BIN)/comlad study private-hospitals.toml xiang.toml --out docs/results/privacy
+	$(BIN)/comlad study $(patsubst %,docs/results/privacy/%.toml,private-hospitals xiang) \
+	  --out docs/results/privacy
 
 stragglers: $(VENV)/.torch
-	$(BIN)/comlad study $(addprefix stragglers-,iid classes single attacks rates sampling fashion-iid \
-	  fashion-classes fashion-single) --out docs/results/stragglers
+	$(BIN)/comlad study $(patsubst %,docs/results/stragglers/stragglers-%.toml,iid classes single \
+	  attacks rates sampling fashion-iid fashion-classes fashion-single) --out docs/results/stragglers
 
 tables: $(VENV)/.dev
 	$(BIN)/python $(INSTALL) --group tables
@@ -204,7 +206,8 @@ reproduction: $(VENV)/.lab
 
 # Needs Linux. Timings are reliable only on an idle machine.
 bandwidth: $(VENV)/.lab
-	$(BIN)/comlad study links.toml time-to-accuracy.toml --out docs/results/bandwidth
+	$(BIN)/comlad study docs/results/bandwidth/links.toml time-to-accuracy.toml \
+	  --out docs/results/bandwidth
 	$(BIN)/comlad study bandwidth.toml --set 'network={}' --out docs/results/bandwidth/bandwidth
 
 format: $(VENV)/.dev

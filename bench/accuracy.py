@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 from bench.byzfl import Training, load_byzfl
 from comlad.datasets import Arrays
 from comlad.experiment import read_experiment
-from comlad_lab.study import RunOptions, complete_study, read_study, study_file
+from comlad_lab.study import RunOptions, complete_study, read_study
 from comlad_lab.tables import Table
 
 
@@ -28,7 +28,7 @@ def main() -> None:
     models.digits = _softmax_regression
     torch.set_num_threads(1)
 
-    study = read_study(study_file("byzfl"))
+    study = read_study(Path(__file__).parents[1] / "docs/results/byzfl.toml")
     results = complete_study(study, Path("out", study.name), RunOptions(jobs=1))
     rows = []
     for variant in study.variants():

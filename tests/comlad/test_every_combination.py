@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from itertools import product
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,9 +10,10 @@ from simulated_rounds import simulate
 
 from comlad.attacks import ATTACKS
 from comlad.experiment import Prepared, prepare, read_experiment
-from comlad_lab.study import read_study, study_file
+from comlad_lab.study import read_study
 
-ROBUSTNESS = read_study(study_file("robustness"), ["rounds=2", "coding.load=3"])
+STUDY_FILE = Path(__file__).parents[2] / "docs/results/robustness/robustness.toml"
+ROBUSTNESS = read_study(STUDY_FILE, ["rounds=2", "coding.load=3"])
 SPARSE = {"compressor": {"kind": "random-sparsification", "keep": 0.3}}
 STUDY = replace(
     ROBUSTNESS,

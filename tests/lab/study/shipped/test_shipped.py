@@ -1,4 +1,4 @@
-"""The experiments, tables and claims of the built-in studies, without training."""
+"""The experiments, tables and claims of the built-in and the documented studies, without training."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -8,21 +8,27 @@ import pytest
 
 import comlad_lab.study.shipped
 from comlad.aggregation import PREAGGREGATORS
+from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad_lab.study import RunResult, Study, StudyResults, read_study, study_file
+from comlad_lab.study import RunResult, Study, StudyResults, find_study, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._fedbuff import read_variant
 from comlad_lab.study._tuning import Choices
 
+ROOT = Path(__file__).parents[4]
+BUILT_IN = sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
+# The fine-tuning studies need downloads, and have their own tests.
+DOCUMENTED = [
+    path
+    for path in sorted((ROOT / "docs/results").rglob("*.toml"))
+    if path.parent.name != "fine-tuning" and "runs" not in path.parts
+]
+
 # These are base experiments, not studies.
 NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
 NO_STUDIES |= {"backdoors-setting"}
-STUDIES = {
-    path.stem: path
-    for path in sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
-    if path.stem not in NO_STUDIES
-}
+STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
 
 
 def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
@@ -78,9 +84,21 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
     assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
 
 
+@pytest.mark.parametrize("name", ["robustness.toml", "byzfl.toml", "xiang", "stragglers-iid"])
+def test_says_where_a_formerly_built_in_study_is(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    with pytest.raises(ConfigError) as error:
+        find_study(Path(name))
+
+    assert STUDIES[Path(name).stem].relative_to(ROOT).as_posix() in str(error.value)
+
+
 def test_robustness_covers_every_preaggregator() -> None:
     used = defaultdict(set)
-    for variant in read_study(study_file("robustness")).variants():
+    for variant in read_study(STUDIES["robustness"]).variants():
         for before in variant.tables.get("aggregator", {}).get("before", ()):
             used[before["kind"]].add(variant.labels["attack"])
 
