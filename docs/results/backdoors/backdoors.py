@@ -53,10 +53,10 @@ class _WithRoot(SampleData):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Softmax(_WithRoot, SoftmaxRegression):
+class SoftmaxWithRootDataset(_WithRoot, SoftmaxRegression):
     """Softmax regression with an optional root dataset."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Network(_WithRoot, Torch):
+class TorchWithRootDataset(_WithRoot, Torch):
     """A PyTorch model with an optional root dataset."""

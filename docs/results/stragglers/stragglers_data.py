@@ -58,10 +58,10 @@ class _OwnClasses(SampleData):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Softmax(_OwnClasses, SoftmaxRegression):
+class SoftmaxWithSlowClasses(_OwnClasses, SoftmaxRegression):
     """Softmax regression in which the slow devices may own classes."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Perceptron(_OwnClasses, Torch):
+class TorchWithSlowClasses(_OwnClasses, Torch):
     """A PyTorch model in which the slow devices may own classes."""
