@@ -5,16 +5,19 @@ from comlad_lab.study._command import Changes, complete_study, run_studies
 from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._report import Report
-from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._run_result import CurvePoint, RunResult
 from comlad_lab.study._runner import RunOptions
+from comlad_lab.study._simulator import Simulator
 
 __all__ = [
     "Changes",
     "Claim",
     "Comparison",
+    "CurvePoint",
     "Report",
     "RunOptions",
     "RunResult",
+    "Simulator",
     "Study",
     "StudyResults",
     "complete_study",

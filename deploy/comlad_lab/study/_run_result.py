@@ -6,9 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import file_digest, sha256
+from inspect import getfile
 from os.path import isfile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -45,6 +46,16 @@ from comlad_lab.text import devices_in_a_round
 _VERSION = 7
 
 
+class CurvePoint(NamedTuple):
+    """One evaluation of the model; the other fields are totals since the start of the run."""
+
+    rounds: int
+    metrics: Metrics
+    uplink: int = 0  # message bytes of all devices
+    seconds: float = 0.0
+    traffic: int = 0  # bytes in both directions
+
+
 @dataclass(frozen=True, slots=True)
 class RunResult:
     """The metrics, traffic and time of a run; the curves have one entry per evaluation."""
@@ -73,11 +84,19 @@ class RunResult:
     versions: Mapping[str, str] = field(default_factory=dict)  # as in summary.json
 
     @classmethod
-    def of_curve(cls, points: Sequence["CurvePoint"], **others: Any) -> "RunResult":
-        rounds, metrics, uplink, seconds, traffic = map(list, zip(*points, strict=True))
-        names = dict.fromkeys(name for each in reversed(metrics) for name in each)
-        curves = {name: [_number(each.get(name)) for each in metrics] for name in names}
-        return cls(rounds, curves, uplink, seconds, traffic=traffic, **others)
+    def of_curve(cls, points: Sequence[CurvePoint], **others: Any) -> "RunResult":
+        """Build a result from its evaluations; `others` sets the remaining fields."""
+        # The last evaluation determines the order of the metrics.
+        names = dict.fromkeys(name for point in reversed(points) for name in point.metrics)
+        metrics = {name: [_number(point.metrics.get(name)) for point in points] for name in names}
+        return cls(
+            rounds=[point.rounds for point in points],
+            metrics=metrics,
+            uplink=[point.uplink for point in points],
+            seconds=[point.seconds for point in points],
+            traffic=[point.traffic for point in points],
+            **others,
+        )
 
     @property
     def has_begun(self) -> bool:
@@ -199,9 +218,9 @@ def result_key(
     experiment: Experiment,
     engine: str,
     data: str | None = None,
-    digest_of: Callable[[Path], str] = sha256_of,
-    baseline: object = None,  # such as the settings of FedBuff
     *,
+    digest_of: Callable[[Path], str] = sha256_of,
+    simulator: object = None,
     report: bool = False,
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result."""
@@ -219,8 +238,10 @@ def result_key(
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
     if experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
-    if baseline is not None:
-        content["baseline"] = repr(baseline)
+    if simulator is not None:
+        sources = source_digests(Path(getfile(type(simulator))))
+        content["simulator"] = repr(simulator)
+        content["simulator_files"] = {name: digest.hex() for name, digest in sources.items()}
     if report:
         content["report"] = True
     if data is not None:
@@ -249,52 +270,50 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
     return [path for source in sources for path in source_files(source)]
 
 
-# The rounds, metrics, uplink bytes, seconds and traffic at one evaluation of the model.
-CurvePoint = tuple[int, Metrics, int, float, int]
-
-
 class Evaluations:
     """Collects a run's curve: the server's evaluations, or the sites' if the server has none."""
 
     def __init__(self) -> None:
-        self._last: CurvePoint = 0, {}, 0, 0.0, 0
-        self._of_server: list[CurvePoint] = []
-        self._of_sites: dict[int, CurvePoint] = {}
+        self._latest = CurvePoint(rounds=0, metrics={})
+        self._server_points: list[CurvePoint] = []
+        self._site_points: dict[int, CurvePoint] = {}  # by the number of completed rounds
 
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
         self._add_sites(record.sites)  # they describe the model before the round
-        ways = totals.bytes.values()
-        uplink = totals.bytes["up"]["message"]
-        traffic = sum(way.get("link", way.get("tcp", way["message"])) for way in ways)
-        seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
-        self._last = totals.rounds, totals.metrics, uplink, seconds, traffic
-        if record.metrics:
-            self._of_server.append(self._last)
 
-    def _add_sites(self, combined: Mapping[str, float]) -> None:
-        if combined:
-            self._of_sites[self._last[0]] = self._last[0], site_metrics(combined), *self._last[2:]
+        traffic = sum(_outermost_bytes(layers) for layers in totals.bytes.values())
+        seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
+        self._latest = CurvePoint(
+            rounds=totals.rounds,
+            metrics=totals.metrics,
+            uplink=totals.bytes["up"]["message"],
+            seconds=seconds,
+            traffic=traffic,
+        )
+        if record.metrics:
+            self._server_points.append(self._latest)
 
     def result(self, summary: Mapping[str, Any]) -> RunResult:
-        if (sites := summary.get("sites")) and sites["rounds"] == self._last[0]:
+        """The result of the run, given the contents of its summary.json."""
+        sites = summary.get("sites")
+        if sites and sites["rounds"] == self._latest.rounds:
             self._add_sites(sites["metrics"])
-        of_sites = {rounds: point[1] for rounds, point in self._of_sites.items()}
-        points = self._of_server or [point for point in self._of_sites.values() if point[0]]
-        points = [(0, metrics_from_json(summary["initial"]), 0, 0.0, 0), *points]
+
         network = summary.get("network", {})
         audit = summary.get("audit", {})
-        warnings = [*summary.get("weights", {}).get("warnings", ()), *summary.get("warnings", ())]
+        weight_warnings = summary.get("weights", {}).get("warnings", ())
+        exclusions = [catch for catch in audit.get("caught", ()) if catch["out"]]
         return RunResult.of_curve(
-            [(p[0], {**p[1], **of_sites.get(p[0], {})}, *p[2:]) for p in points],
+            self._curve(metrics_from_json(summary["initial"])),
             bytes=summary["bytes"],
             overhead=summary.get("overhead", {}),
             devices=devices_in_a_round(summary),
             model_sha256=summary["model_sha256"],
             skipped=summary.get("skipped", {"rounds": 0})["rounds"],
             failure=summary.get("stopped"),
-            warnings=warnings,
-            caught=[[x["device"], x["round"]] for x in audit.get("caught", ()) if x["out"]],
+            warnings=[*weight_warnings, *summary.get("warnings", ())],
+            caught=[[catch["device"], catch["round"]] for catch in exclusions],
             added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
             subset_gradients=sum(audit.get("subset_gradients", {}).values()),
             round_seconds=network.get("round_seconds", {}),
@@ -303,6 +322,30 @@ class Evaluations:
             closed=summary["rounds"],
             versions=summary["versions"],
         )
+
+    def _add_sites(self, combined: Mapping[str, float]) -> None:
+        if combined:
+            point = self._latest._replace(metrics=site_metrics(combined))
+            self._site_points[point.rounds] = point
+
+    def _curve(self, initial: Metrics) -> list[CurvePoint]:
+        """All points from round 0 on, each with the site metrics of its round."""
+        points = self._server_points
+        if not points:
+            points = [point for point in self._site_points.values() if point.rounds > 0]
+
+        curve = []
+        for point in (CurvePoint(rounds=0, metrics=initial), *points):
+            metrics = dict(point.metrics)
+            if point.rounds in self._site_points:
+                metrics.update(self._site_points[point.rounds].metrics)
+            curve.append(point._replace(metrics=metrics))
+        return curve
+
+
+def _outermost_bytes(layers: Mapping[str, int]) -> int:
+    """The byte count at the outermost protocol layer that was measured."""
+    return layers.get("link", layers.get("tcp", layers["message"]))
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:

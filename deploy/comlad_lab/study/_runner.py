@@ -19,10 +19,10 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
-from comlad_lab.study._fedbuff import FEDBUFF_WARNING, read_variant
 from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
+from comlad_lab.study._simulator import read_variant
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 
 logger = logging.getLogger(__name__)
@@ -88,11 +88,20 @@ class Runner:
         engine = self._study.engine
         name = f"{variant}, seed {seed}"
         tables, data = study.run_of(variant, seed)
-        experiment, fedbuff = read_variant(tables, study.directory, engine)
-        key = result_key(experiment, engine, data, self._digest, fedbuff, report=study.report)
+        experiment, simulator = read_variant(tables, study.directory, engine)
+        key = result_key(
+            experiment,
+            engine,
+            data,
+            digest_of=self._digest,
+            simulator=simulator,
+            report=study.report,
+        )
         if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
             experiment = replace(experiment, attack=None)
-        warnings = experiment_warnings(experiment) + [FEDBUFF_WARNING] * (fedbuff is not None)
+        warnings = experiment_warnings(experiment)
+        if simulator is not None:
+            warnings += simulator.warnings()
         if engine == "inprocess":
             warnings += experiment.simulation_warnings()
         for warning in warnings:

@@ -23,12 +23,12 @@ from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._fedbuff import read_variant
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, Variant
 from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._options import Search, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._simulator import read_variant
 
 _FIRST_SEED = 2_000_000  # above the tuning seeds
 _GENERATION = 8  # attacks per method and generation

@@ -17,6 +17,7 @@ from threading import Event, Lock, Thread, local
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.compression import HasErrorBounds
@@ -29,8 +30,8 @@ from comlad.session import Simulation
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.study._fedbuff import read_variant, run_fedbuff
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
+from comlad_lab.study._simulator import read_variant
 from comlad_server.result_files import versions
 
 
@@ -67,8 +68,8 @@ _MAIN_LOCK = Lock()
 def compute(job: RunJob) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
-        experiment, fedbuff = read_variant(job.tables, job.directory, job.engine)
-        key = result_key(experiment, job.engine, job.data, baseline=fedbuff, report=job.report)
+        experiment, simulator = read_variant(job.tables, job.directory, job.engine)
+        key = result_key(experiment, job.engine, job.data, simulator=simulator, report=job.report)
         if key != job.key:
             return RunResult(failure="an input file or comlad itself changed since the study began")
         prepared = job.prepare()
@@ -79,7 +80,11 @@ def compute(job: RunJob) -> RunResult:
             signals = interrupt_on_signals() if experiment.uses_scripts else nullcontext()
             # The number of BLAS threads affects rounding.
             with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
-                result = _simulate(prepared) if fedbuff is None else run_fedbuff(prepared, fedbuff)
+                if simulator is None:
+                    result = _simulate(prepared)
+                else:
+                    libraries = {**versions(), "numpy": np.__version__}
+                    result = replace(simulator(prepared), versions=libraries)
         if prepared.experiment.uses_scripts and not (result.metrics or result.failure):
             fix = "call round.report() in the script, or set problem.evaluate"
             return RunResult(failure=f"the run has no metric to compare; {fix}")

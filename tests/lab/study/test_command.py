@@ -27,8 +27,12 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "`comlad study rules.toml --set rounds=2 --seeds 1`:" in (out / "rules.md").read_text()
 
 
+FEDBUFF_FILE = Path(__file__).parents[3] / "docs/results/stragglers/fedbuff.py"
+FEDBUFF = f"simulator = {{ kind = '{FEDBUFF_FILE}:FedBuff', buffer = 3 }}\nnetwork = {{}}"
+
+
 @pytest.mark.usefixtures("one_process")
-@pytest.mark.parametrize("tables", ["", "fedbuff = { buffer = 3 }\nnetwork = {}"])
+@pytest.mark.parametrize("tables", ["", FEDBUFF], ids=["built-in", "simulator"])
 def test_reports_the_versions_that_computed_the_runs(
     tables: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

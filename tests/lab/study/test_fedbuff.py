@@ -13,8 +13,11 @@ from comlad.experiment import Prepared, prepare
 from comlad.runs import model_sha256
 from comlad_lab.study import RunResult, StudyResults, read_study
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._fedbuff import read_variant, run_fedbuff
+from comlad_lab.study._run_result import result_key
+from comlad_lab.study._simulator import read_variant
 
+FILE = Path(__file__).parents[3] / "docs/results/stragglers/fedbuff.py"
+FEDBUFF = {"kind": f"{FILE}:FedBuff"}
 BASE = {
     "rounds": 3,
     "devices": {"count": 2},
@@ -22,18 +25,48 @@ BASE = {
     "coding": {"tasks": "fixed"},
     "step": {"learning_rate": 0.5},
     "network": {"compute_s": [1.0, 2.5]},
-    "fedbuff": {"buffer": 2},
+    "simulator": {**FEDBUFF, "buffer": 2},
 }
 ATTACKED = (
-    *("devices={count=9, byzantine=[8]}", "network.compute_s=1", "fedbuff.buffer=5", "rounds=20"),
+    *("devices={count=9, byzantine=[8]}", "network.compute_s=1", "simulator.buffer=5", "rounds=20"),
     *('aggregator={kind="trimmed-mean"}', 'problem.split="iid"'),
 )
 
 
 def run(*assignments: str) -> tuple[Prepared, RunResult]:
-    experiment, settings = read_variant(with_assignments(BASE, assignments), Path(), "inprocess")
-    assert settings is not None
-    return (prepared := prepare(experiment)), run_fedbuff(prepared, settings)
+    experiment, fedbuff = read_variant(with_assignments(BASE, assignments), Path(), "inprocess")
+    assert fedbuff is not None
+    prepared = prepare(experiment)
+    return prepared, fedbuff(prepared)
+
+
+def test_the_old_key_names_its_replacement() -> None:
+    with pytest.raises(ConfigError, match="replaced by simulator"):
+        run("fedbuff.buffer=2")
+
+
+@pytest.mark.parametrize("table", ["3", "{buffer=2}", '{kind="fedbuff"}'])
+def test_a_simulator_must_name_a_class(table: str) -> None:
+    tables = with_assignments({**BASE, "simulator": {}}, [f"simulator={table}"])
+
+    with pytest.raises(ConfigError, match=r"FILE\.py:CLASS"):
+        read_variant(tables, Path(), "inprocess")
+
+
+def test_a_simulator_requires_the_inprocess_engine() -> None:
+    with pytest.raises(ConfigError, match="inprocess"):
+        read_variant(BASE, Path(), "processes")
+
+
+def test_the_cache_key_covers_the_parameters_and_the_code_of_a_simulator(tmp_path: Path) -> None:
+    def key(buffer: int, comment: str) -> str:
+        (tmp_path / "edited.py").write_text(FILE.read_text("utf-8") + comment, "utf-8")
+        tables = BASE | {"simulator": {"kind": "edited.py:FedBuff", "buffer": buffer}}
+        experiment, simulator = read_variant(tables, tmp_path, "inprocess")
+        return result_key(experiment, "inprocess", simulator=simulator)
+
+    assert key(2, "") == key(2, "")
+    assert len({key(2, ""), key(3, ""), key(2, "# edited")}) == 3
 
 
 def test_divides_the_sum_of_the_scaled_updates_by_the_size_of_the_buffer() -> None:
@@ -90,10 +123,14 @@ def test_refuses_settings_that_it_would_ignore(setting: str) -> None:
 def test_a_study_reports_simulated_seconds_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    experiment = {key: value for key, value in BASE.items() if key != "fedbuff"}
+    experiment = {key: value for key, value in BASE.items() if key != "simulator"}
     # Synthetic data, so that the worker process need not import scikit-learn.
     experiment |= {"problem": {"kind": "linear-regression"}, "step": {"learning_rate": 1e-6}}
-    methods = {"wait": {}, "K = 1": {"fedbuff": {"buffer": 1}}, "K = 2": {"fedbuff": {"buffer": 2}}}
+    methods = {
+        "wait": {},
+        "K = 1": {"simulator": {**FEDBUFF, "buffer": 1}},
+        "K = 2": {"simulator": {**FEDBUFF, "buffer": 2}},
+    }
     study = {"seeds": 1, "experiment": experiment, "axis": {"method": methods}}
     study |= {"network": {"loss": 0.1}, "table": {"at": "seconds"}}
 

@@ -15,8 +15,8 @@ from comlad_lab.api import _assignments
 from comlad_lab.cli import main
 from comlad_lab.study import RunOptions, RunResult, Study, StudyResults, _search, read_study
 from comlad_lab.study._cells import Cells
-from comlad_lab.study._fedbuff import read_variant
 from comlad_lab.study._options import TableOptions
+from comlad_lab.study._simulator import read_variant
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 2,
@@ -85,10 +85,16 @@ def test_refuses_an_axis_that_a_result_column_would_overwrite(axis: str) -> None
 
 
 def test_fedbuff_refuses_early_stopping() -> None:
-    changes = {"fedbuff": {}, "network": {}, "evaluation": {"minimize": "loss", "patience": 3}}
+    directory = Path(__file__).parents[3] / "docs/results/stragglers"
+    fedbuff = {"kind": "fedbuff.py:FedBuff"}
+    changes = {
+        "simulator": fedbuff,
+        "network": {},
+        "evaluation": {"minimize": "loss", "patience": 3},
+    }
 
-    with raises("conflict", "fedbuff"):
-        read_variant(EXPERIMENT | changes, Path(), "inprocess")
+    with raises("conflict", "simulator"):
+        read_variant(EXPERIMENT | changes, directory, "inprocess")
 
 
 @pytest.mark.parametrize("option", ["--dry-run", "--seeds=2", "--set=rounds=3"])

@@ -1,4 +1,4 @@
-"""The experiments, tables and claims of the built-in and the documented studies, without training."""
+"""The experiments, tables and claims of the built-in and documented studies, without training."""
 
 from collections import defaultdict
 from pathlib import Path
@@ -13,7 +13,7 @@ from comlad.experiment import read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, find_study, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
-from comlad_lab.study._fedbuff import read_variant
+from comlad_lab.study._simulator import read_variant
 from comlad_lab.study._tuning import Choices
 
 ROOT = Path(__file__).parents[4]

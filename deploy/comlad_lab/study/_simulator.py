@@ -1,0 +1,72 @@
+"""The `simulator` table, with which a variant of a study replaces comlad's training loop."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Protocol, runtime_checkable
+
+from comlad.config import (
+    error_context,
+    is_reference,
+    load_references,
+    loaded_function,
+    read_fields,
+    require,
+)
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, Prepared, read_experiment
+from comlad_lab.study._run_result import RunResult
+
+_FEDBUFF_MOVED = (
+    "the key fedbuff has been replaced by simulator; copy docs/results/stragglers/fedbuff.py from "
+    'the repository, and write simulator = { kind = "fedbuff.py:FedBuff", buffer = 10 }'
+)
+
+
+@runtime_checkable
+class Simulator(Protocol):
+    """A custom training loop, for a baseline that comlad's rounds cannot express.
+
+    A simulator is a dataclass whose fields are the other keys of the `simulator` table.
+    """
+
+    def check(self, experiment: Experiment) -> None:
+        """Raise ConfigError if the experiment has a setting that the simulator would ignore."""
+
+    def warnings(self) -> list[str]:
+        """The warnings to log before the study starts."""
+
+    def __call__(self, prepared: Prepared) -> RunResult:
+        """Train, and return the curves and totals. The study adds the library versions."""
+
+
+def read_variant(
+    tables: Mapping[str, Any], directory: Path, engine: str
+) -> tuple[Experiment, Simulator | None]:
+    """Read the experiment of a variant, and its simulator if it has one.
+
+    Raises:
+        ConfigError: The tables are invalid, or the simulator does not support the experiment.
+    """
+    if "fedbuff" in tables:
+        raise ConfigError(_FEDBUFF_MOVED, key="fedbuff", code="unknown-name")
+
+    experiment_tables = dict(tables)
+    table = experiment_tables.pop("simulator", None)
+    experiment = read_experiment(experiment_tables, directory)
+    if table is None:
+        return experiment, None
+
+    names_class = isinstance(table, Mapping) and is_reference(table.get("kind"))
+    form = 'must be a table such as { kind = "FILE.py:CLASS" }'
+    require(names_class, "simulator", table, form, code="wrong-type")
+
+    with error_context("[simulator]"):
+        if engine != "inprocess":
+            raise ConfigError('requires engine = "inprocess"', code="conflict")
+        parameters = load_references(table, directory)
+        cls: Any = loaded_function(parameters.pop("kind"))  # a class is callable too
+        methods = "must name a class with the methods check, warnings and __call__"
+        require(issubclass(cls, Simulator), "kind", table["kind"], methods, code="wrong-type")
+        simulator: Simulator = read_fields(cls, parameters)
+        simulator.check(experiment)
+    return experiment, simulator
