@@ -1,4 +1,8 @@
-"""Studies: sweep an experiment over named axes and seeds, and report tables, figures and claims."""
+"""Studies: sweep an experiment over named axes and seeds, and report tables, figures and claims.
+
+Read `_command.py` first: it reads a study (`_file.py`), computes its missing runs (`_runner.py`)
+and writes the report (`_report.py`). The built-in studies are in `shipped/`.
+"""
 
 from comlad_lab.study._claims import Claim, Comparison
 from comlad_lab.study._command import Changes, complete_study, run_studies

@@ -19,12 +19,19 @@ _MAX_SHOWN = 3
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Comparison:
-    """A named quantity whose mean over the seeds must be below a limit."""
+    """A named quantity whose mean over the seeds must be below a limit.
+
+    Args:
+        what: The name of the quantity, such as "loss of LAD / loss of CWTM".
+        values: The quantity for each seed, of shape (seeds,).
+        limit: The exclusive upper bound on the mean. The default suits ratios.
+        reason: An explanation that the report shows if the comparison fails.
+    """
 
     what: str
-    values: NDArray[np.float64]  # one per seed
+    values: NDArray[np.float64]
     limit: float = 1.0
-    reason: str = ""  # an explanation to show if the comparison fails
+    reason: str = ""
 
     @property
     def mean(self) -> float:
@@ -33,6 +40,7 @@ class Comparison:
 
     @property
     def error(self) -> float:
+        """The standard error of the mean; NaN for a single seed."""
         return Cell(np.asarray(self.values)).error
 
     @property
@@ -67,45 +75,66 @@ class Claim:
 
     @property
     def is_clear(self) -> bool:
-        """True if the result is more than two standard errors from the limit."""
-        return abs(min(comparison.distance for comparison in self.comparisons)) > 2
+        """True if the decisive comparison is more than two standard errors from its limit."""
+        distance = min(comparison.distance for comparison in self.comparisons)
+        return abs(distance) > 2
 
     @property
     def measured(self) -> str:
-        if (count := len(self.comparisons)) <= _MAX_SHOWN:
+        """The comparisons as text; of many, only the failing ones or the closest one."""
+        count = len(self.comparisons)
+        if count <= _MAX_SHOWN:
             return "; ".join(map(str, self.comparisons))
-        if failing := [str(each) for each in self.comparisons if not each.holds]:
+
+        failing = [str(comparison) for comparison in self.comparisons if not comparison.holds]
+        if failing:
             return f"{'; '.join(failing)} ({len(failing)} failing of {count} comparisons)"
-        closest = min(self.comparisons, key=lambda each: each.limit - each.mean)
+
+        closest = min(self.comparisons, key=lambda comparison: comparison.limit - comparison.mean)
         return f"{closest} (the closest of {count} comparisons)"
 
     @property
     def reasons(self) -> list[str]:
-        return list(dict.fromkeys(c.reason for c in self.comparisons if not c.holds and c.reason))
+        """The distinct explanations of the comparisons that fail."""
+        reasons = [comparison.reason for comparison in self.comparisons if not comparison.holds]
+        return [reason for reason in dict.fromkeys(reasons) if reason]
 
     def to_json(self) -> dict[str, Any]:
+        comparisons = [
+            {
+                "what": comparison.what,
+                "values": [finite(value) for value in comparison.values],
+                "limit": comparison.limit,
+            }
+            for comparison in self.comparisons
+        ]
         return {
             "claim": self.text,
             "holds": self.holds,
             "measured": self.measured,
             "is_clear": self.is_clear,
             "reasons": self.reasons,
-            "earlier": {str(rounds): held for rounds, held in self.earlier.items()},
-            "comparisons": [
-                {"what": each.what, "values": [*map(finite, each.values)], "limit": each.limit}
-                for each in self.comparisons
-            ],
+            "earlier": {str(rounds): holds for rounds, holds in self.earlier.items()},
+            "comparisons": comparisons,
         }
 
 
 def judge(results: StudyResults) -> list[Claim]:
-    if (function := results.study.claims) is None:
+    """Evaluate the study's claims on the final results, and after each of `claims_after` rounds.
+
+    Raises:
+        ConfigError: The study's claims function raised an exception.
+    """
+    function = results.study.claims
+    if function is None:
         return []
+
     claims = _claims(function, results)
-    for rounds in (rounds for rounds in results.study.claims_after if rounds < results.rounds):
-        earlier = _claims(function, results.until(rounds))
-        for index, claim in enumerate(claims):
-            claim.earlier[rounds] = earlier[index].holds
+    for rounds in results.study.claims_after:
+        if rounds < results.rounds:
+            earlier = _claims(function, results.until(rounds))
+            for index, claim in enumerate(claims):
+                claim.earlier[rounds] = earlier[index].holds
     return claims
 
 

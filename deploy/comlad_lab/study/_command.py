@@ -5,7 +5,7 @@ import logging
 import re
 import shlex
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -27,7 +27,15 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Command-line overrides of a study file. `seeds` is a count; `seed` selects a single seed."""
+    """Command-line overrides of a study file.
+
+    Args:
+        assignments: Overrides of the experiment, such as "coding.load=3".
+        seeds: The number of seeds; the runs use the seeds 0 to `seeds` − 1.
+        engine: The engine to use instead of the study's.
+        seed: The only seed to run; takes precedence over `seeds`.
+        pdf: Whether to write the figures as PDF too.
+    """
 
     assignments: Sequence[str] = ()
     seeds: int | None = None
@@ -36,6 +44,7 @@ class Changes:
     pdf: bool = False
 
     def read(self, path: Path | Tables) -> Study:
+        """Read a study from a file or from tables, and apply the overrides."""
         study = read_study(path, self.assignments)
         if self.seeds is not None:
             require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
@@ -50,44 +59,63 @@ class Changes:
         study = self.read(path)
         for assignment in self.assignments:
             others = [other for other in self.assignments if other != assignment]
-            before = replace(self, assignments=others).read(path)
-            is_new = before.experiment != study.experiment
-            if is_new and [*before.variants()] == [*study.variants()]:
+            without = replace(self, assignments=others).read(path)
+            changes_experiment = without.experiment != study.experiment
+            if changes_experiment and list(without.variants()) == list(study.variants()):
                 message = f"--set {assignment} has no effect because an axis overrides that key"
                 raise ConfigError(message, key="--set", code="conflict")
         return study
 
     def command(self, path: Path) -> str:
-        words = [word for assignment in self.assignments for word in ("--set", assignment)]
-        words += ["--seeds", str(self.seeds)] if self.seeds else []
-        words += ["--engine", self.engine] if self.engine else []
-        return shlex.join(["comlad", "study", path.name, *words])
+        """The command line that runs a study file with these overrides."""
+        words = ["comlad", "study", path.name]
+        for assignment in self.assignments:
+            words += ["--set", assignment]
+        if self.seeds:
+            words += ["--seeds", str(self.seeds)]
+        if self.engine:
+            words += ["--engine", self.engine]
+        return shlex.join(words)
 
 
 def run_studies(
     paths: Sequence[Path], out: Path | None, dry_run: bool, as_json: bool, **settings: Any
 ) -> None:
-    """Run study files, or compare runs if all paths are directories."""
+    """Run study files, or compare runs if all paths are directories.
+
+    Args:
+        out: The output directory (default: out/NAME). Several studies each get a subdirectory.
+        settings: `jobs`, `on` and `shard` of `RunOptions`, and any fields of `Changes`.
+    """
     if all(path.is_dir() for path in paths):
-        if dry_run or any(value for name, value in settings.items() if name not in ("pdf", "jobs")):
+        ignored = [value for name, value in settings.items() if name not in ("pdf", "jobs")]
+        if dry_run or any(ignored):
             message = "finished runs can only be compared; use only --out, --pdf and --json"
             raise ConfigError(message, code="conflict")
         compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
         return
-    options = RunOptions(settings.pop("jobs"), settings.pop("on"), settings.pop("shard"))
+
+    options = RunOptions(
+        jobs=settings.pop("jobs"), on=settings.pop("on"), shard=settings.pop("shard")
+    )
     changes = Changes(**settings)
     for path in map(find_study, paths):
         study = changes.read_checked(path)
-        own = out or Path("out", study.name)
-        if out and len(paths) > 1:
-            own = out / path.stem
+        if out is None:
+            directory = Path("out", study.name)
+        elif len(paths) > 1:
+            directory = out / path.stem
+        else:
+            directory = out
+
         if dry_run:
-            Runner(study if study.tune is None else study.tuning(), own, options).describe()
-            if study.search is not None:
-                print("the runs of [search] are not listed because each depends on earlier results")
+            _describe(study, directory, options)
             continue
+
+        command = changes.command(path)
         try:
-            finish_study(study, options, own, as_json, changes.command(path)).log_warnings()
+            results = finish_study(study, options, directory, as_json=as_json, command=command)
+            results.log_warnings()
         except UnfinishedShardsError:
             print("other shards have not finished yet; the last one to finish writes the results")
             if study.tune is not None:
@@ -95,26 +123,54 @@ def run_studies(
                 print(f"this study uses [tune]: {fix}")
 
 
+def _describe(study: Study, out: Path, options: RunOptions) -> None:
+    """List the runs that are known before any has finished."""
+    first_phase = study if study.tune is None else study.tuning()
+    Runner(first_phase, out, options).describe()
+    if study.search is not None:
+        print("the runs of [search] are not listed because each depends on earlier results")
+
+
 def finish_study(
     study: Study, options: RunOptions, out: Path, as_json: bool, command: str
 ) -> StudyResults:
-    report = Report(complete_study(study, out, replace(options, hidden=as_json)), command)
+    """Complete a study, then write and print its report, which quotes `command`."""
+    results = complete_study(study, out, replace(options, hidden=as_json))
+    report = Report(results, command)
     _warn_of_dropped_runs(report, out)
     _finish(report, out, as_json)
-    return report.results
+    return results
 
 
 def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:
-    """Compute the missing runs of a study, including those of [tune] and [search]."""
-    grid = None
-    trials = list[Trial]()
+    """Compute the missing runs of a study, including those of [tune] and [search].
+
+    Finished runs are cached in `out`/runs. A run that fails is recorded in the results.
+
+    Raises:
+        ConfigError: No variant is valid, or the study names an unknown metric.
+        UnfinishedShardsError: Runs of other shards are still missing.
+    """
+    tuning = None
     if study.tune is not None:
-        grid = Runner(study.tuning(), out, options).run()
-        study = study.with_choice(Choices(grid).labels())
+        tuning = Runner(study.tuning(), out, options).run()
+        study = study.with_choice(Choices(tuning).labels())
+
+    trials: list[Trial] = []
     if study.search is not None:
         study, trials = with_strongest_attacks(study, out, options)
-    results = Runner(study, out, options).run(warn=grid is None)
-    return replace(results, tuning=grid, trials=trials)
+
+    results = Runner(study, out, options).run(warn=tuning is None)  # tuning has already warned
+    return replace(results, tuning=tuning, trials=trials)
+
+
+@dataclass(frozen=True, slots=True)
+class _SeedGroup:
+    """Finished runs that differ only in their seed."""
+
+    directory: Path  # of the first run
+    experiment: Tables  # without the seed
+    runs: dict[int, RunResult]  # by seed
 
 
 def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False) -> None:
@@ -122,56 +178,93 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
 
     Runs that differ only in their seed share a row. A second run with the same seed, for example
     on different device data, gets its own row.
+
+    Raises:
+        ConfigError: The rows do not all have the same seeds.
     """
-    groups: dict[str, dict[int, RunResult]] = {}
-    firsts: dict[str, tuple[Path, Tables]] = {}  # the first run of each group
-    found_runs = {directory: read_run(directory) for directory in runs}
-    starts = {(each.get("start_from"), each["seed"]) for each, _ in found_runs.values()}
-    seeds_of_start = Counter(start for start, _ in starts)
-    for directory, (experiment, result) in found_runs.items():
-        seed = experiment.pop("seed")
-        # Each seed may start from its own model, such as out/clean-0.
-        if (start := experiment.get("start_from")) and seeds_of_start[start] == 1:
-            experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
-        key = json.dumps(experiment, sort_keys=True)
-        while seed in groups.get(key, {}):
-            key += " again"
-        firsts.setdefault(key, (directory, experiment))
-        groups.setdefault(key, {})[seed] = result
-    names = Counter(first["name"] for _, first in firsts.values())
-    labels = {
-        key: first["name"] if names[first["name"]] == 1 else str(directory)
-        for key, (directory, first) in firsts.items()
-    }
-    seeds = {labels[key]: tuple(sorted(own)) for key, own in groups.items()}
-    if len(set(seeds.values())) > 1:
-        found = "; ".join(f"{name}: {', '.join(map(str, own))}" for name, own in seeds.items())
-        message = f"all experiments must have been run with the same seeds, but found {found}"
-        raise ConfigError(message, key="seeds", code="mismatch")
-    shown = "problem", "devices", "attack"  # in the captions of the figures
-    axis = {labels[key]: {x: own.get(x, {}) for x in shown} for key, (_, own) in firsts.items()}
+    finished = {directory: read_run(directory) for directory in runs}
+    groups = _with_labels(_group_by_experiment(finished))
+    seeds = _common_seeds(groups)
+
+    axis = {}
+    results: dict[tuple[str, ...], list[RunResult]] = {}
+    for label, group in groups.items():
+        # The captions of the figures show these tables.
+        axis[label] = {
+            key: group.experiment.get(key, {}) for key in ("problem", "devices", "attack")
+        }
+        results[(label,)] = [group.runs[seed] for seed in seeds]
+
+    last_experiment, _ = list(finished.values())[-1]
     study = Study(
         name=out.name,
-        experiment={"rounds": experiment["rounds"]},
+        experiment={"rounds": last_experiment["rounds"]},
         directory=Path(),
         axes={"experiment": axis},
-        seeds=next(iter(seeds.values())),
+        seeds=seeds,
         pdf=pdf,
     )
-    results: dict[tuple[str, ...], list[RunResult]]
-    results = {(labels[key],): [own[seed] for seed in study.seeds] for key, own in groups.items()}
     _finish(Report(StudyResults(study, results)), out, as_json)
+
+
+def _group_by_experiment(finished: Mapping[Path, tuple[Tables, RunResult]]) -> list[_SeedGroup]:
+    starts = {(tables.get("start_from"), tables["seed"]) for tables, _ in finished.values()}
+    seeds_per_start = Counter(start for start, _ in starts)
+
+    groups: dict[str, _SeedGroup] = {}
+    for directory, (tables, result) in finished.items():
+        experiment = dict(tables)
+        seed = experiment.pop("seed")
+
+        # Each seed may start from its own model: out/clean-0 then counts as out/clean-{seed}.
+        start = experiment.get("start_from")
+        if start and seeds_per_start[start] == 1:
+            experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
+
+        key = json.dumps(experiment, sort_keys=True)
+        while key in groups and seed in groups[key].runs:
+            key += " again"
+        group = groups.setdefault(key, _SeedGroup(directory, experiment, runs={}))
+        group.runs[seed] = result
+    return list(groups.values())
+
+
+def _with_labels(groups: Sequence[_SeedGroup]) -> dict[str, _SeedGroup]:
+    """Label each group with its experiment's name or, if that is ambiguous, with its directory."""
+    name_counts = Counter(group.experiment["name"] for group in groups)
+    labeled = {}
+    for group in groups:
+        name = group.experiment["name"]
+        label = name if name_counts[name] == 1 else str(group.directory)
+        labeled[label] = group
+    return labeled
+
+
+def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
+    seeds_by_label = {label: tuple(sorted(group.runs)) for label, group in groups.items()}
+    distinct = set(seeds_by_label.values())
+    if len(distinct) > 1:
+        listing = "; ".join(
+            f"{label}: {', '.join(map(str, seeds))}" for label, seeds in seeds_by_label.items()
+        )
+        message = f"all experiments must have been run with the same seeds, but found {listing}"
+        raise ConfigError(message, key="seeds", code="mismatch")
+    return distinct.pop()
 
 
 def _warn_of_dropped_runs(report: Report, out: Path) -> None:
     """Warn if the report in `out` contains runs that the new report lacks."""
 
-    def finished(results: dict[str, Any]) -> set[str]:
-        runs = (run for run in results["runs"] if run["failure"] is None)
-        return {json.dumps([x["seed"], x["rounds"], x["metrics"]], sort_keys=True) for x in runs}
+    def finished_runs(results: dict[str, Any]) -> set[str]:
+        return {
+            json.dumps([run["seed"], run["rounds"], run["metrics"]], sort_keys=True)
+            for run in results["runs"]
+            if run["failure"] is None
+        }
 
     with suppress(OSError, ValueError, KeyError, TypeError):  # there is no readable report
-        if finished(json.loads((out / "results.json").read_bytes())) - finished(report.to_json()):
+        previous = json.loads((out / "results.json").read_bytes())
+        if finished_runs(previous) - finished_runs(report.to_json()):
             message = "replacing the report in %s; its earlier runs are kept in %s"
             logger.warning(message, out, out / "runs")
 
@@ -183,5 +276,7 @@ def _finish(report: Report, out: Path, as_json: bool) -> None:
         print(json.dumps(report.to_json(curves=False), indent=2))
     else:
         report.print(out)
+
     if not report.results.finished:
-        raise RoundError(f"every run failed; see {out / f'{report.results.study.name}.md'}")
+        page = out / f"{report.results.study.name}.md"
+        raise RoundError(f"every run failed; see {page}")

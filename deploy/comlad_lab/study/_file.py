@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import reduce
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,15 @@ Tables = Mapping[str, Any]
 # Columns of the CSV files whose names an axis must not take. Custom metrics and site metrics are
 # only known once a run has reported them.
 _COLUMNS = {
-    *("seed", "rounds", "clock", "failure", "model_sha256", *RunResult().totals),
-    *("loss", "held_out_loss", "accuracy", "balanced_accuracy", "f1", "auc", "r2", "rmse"),
-    *("perplexity", "attack_success_rate", "gradient_norm", "estimate_error"),
-    *("value", "mean", "standard_error", "standard_deviation", "seeds", "worst"),
-    *("is_best", "is_within_noise", "chosen_as"),
-}
+    # results.csv
+    "seed", "rounds", "clock", "failure", "model_sha256", *RunResult().totals,
+    # The built-in metrics
+    "loss", "held_out_loss", "accuracy", "balanced_accuracy", "f1", "auc", "r2", "rmse",
+    "perplexity", "attack_success_rate", "gradient_norm", "estimate_error",
+    # table.csv and search.csv
+    "value", "mean", "standard_error", "standard_deviation", "seeds", "worst",
+    "is_best", "is_within_noise", "chosen_as",
+}  # fmt: skip
 
 # Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
 _TUNING_SEED = 1_000_000
@@ -81,55 +83,96 @@ class Study(_Settings):
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
         require(len(self.seeds) > 0, "seeds", self.seeds, "must contain at least one seed")
-        require(bool(self.data) or not self.report, "report", True, "requires the key data")
-        is_unique = len({*self.seeds}) == len(self.seeds)
+        if self.report:
+            require(bool(self.data), "report", self.report, "requires the key data")
+        is_unique = len(set(self.seeds)) == len(self.seeds)
         require(is_unique, "seeds", self.seeds, "must not contain duplicates")
+
         require_free_axis_names(self.axes, _COLUMNS)
         for axis, labels in self.axes.items():
             if not labels:
                 message = f'[axis.{axis}] is empty; add labels such as "d = 3" = {{ … }}'
                 raise ConfigError(message, key=f"axis.{axis}", code="missing")
-        labels_used = [label for labels in self.axes.values() for label in labels]
-        for label in (table.relative_to for table in self.tables if table.relative_to is not None):
-            is_label = labels_used.count(label) == 1
-            require(is_label, "[table] relative_to", label, "must be a label of exactly one axis")
-        for name, options in (("tune", self.tune), ("search", self.search)):
-            if options and options.by is None and any(t.relative_to for t in self.tables[:1]):
-                message = f"[{name}] requires the key by, because the first table has relative_to"
-                raise ConfigError(message, key=f"{name}.by", code="missing")
-        tuned = [] if self.tune is None else [self.tune.axis]
-        shared = [] if self.tune is None else self.tune.worst_axes
-        for named in ([*tuned, *shared], *([*table.axes, *tuned] for table in self.tables)):
-            for axis in named:
-                require_known("axis", axis, self.axes)
-                if named.count(axis) > 1:
-                    message = f"axis {axis!r} has two roles in [table] or [tune]; give it only one"
-                    raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+
+        self._check_relative_targets()
+        self._check_axis_roles()
+
+    def _check_relative_targets(self) -> None:
+        all_labels = [label for labels in self.axes.values() for label in labels]
+        for table in self.tables:
+            label = table.relative_to
+            if label is not None:
+                is_label = all_labels.count(label) == 1
+                require(
+                    is_label, "[table] relative_to", label, "must be a label of exactly one axis"
+                )
+
+        if self.tables and self.tables[0].relative_to:
+            for name, options in (("tune", self.tune), ("search", self.search)):
+                if options is not None and options.by is None:
+                    message = (
+                        f"[{name}] requires the key by, because the first table has relative_to"
+                    )
+                    raise ConfigError(message, key=f"{name}.by", code="missing")
+
+    def _check_axis_roles(self) -> None:
+        """Check that [tune] and each [table] name only known axes, and each at most once."""
+        tuned = []
+        if self.tune is not None:
+            tuned = [self.tune.axis]
+            self._require_distinct_axes(tuned + self.tune.worst_axes)
+        for table in self.tables:
+            self._require_distinct_axes(table.axes + tuned)
+
+    def _require_distinct_axes(self, axes: list[str]) -> None:
+        for axis in axes:
+            require_known("axis", axis, self.axes)
+            if axes.count(axis) > 1:
+                message = f"axis {axis!r} has two roles in [table] or [tune]; give it only one"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
 
     def variants(self) -> Iterator[Variant]:
-        """All points of the grid; the first axis varies slowest."""
-        clocks = set[bool]()
+        """All points of the grid; the first axis varies slowest.
+
+        Raises:
+            ConfigError: Only some of the variants run on the simulated clock.
+        """
+        is_simulated: set[bool] = set()
         for labels in product(*self.axes.values()):
-            chosen = dict(zip(self.axes, labels, strict=True))
-            tables = attacked = {"name": self.name, **self.experiment}
-            for axis, label in chosen.items():
-                tables = _changed(tables, self.axes[axis][label])
-                attacked = tables if _table(tables, "devices").get("byzantine") else attacked
-            if labels in self.chosen:
-                tables = _changed(tables, self.chosen[labels][1])
-            tables = with_kept_tolerance(attacked, tables)
-            clocks.add("network" in tables and self.engine == "inprocess")
-            if len(clocks) > 1:
+            variant = self._variant(labels)
+            is_simulated.add("network" in variant.tables and self.engine == "inprocess")
+            if len(is_simulated) > 1:
                 message = "only some variants have a [network], so only their time is simulated"
                 fix = "add a [network] table to the experiment"
                 raise ConfigError(f"{message}; {fix}", key="network", code="conflict")
-            yield Variant(chosen, tables)
+            yield variant
+
+    def _variant(self, labels: tuple[str, ...]) -> Variant:
+        """Apply the overrides of each label in turn, then those of `tune` and `search`."""
+        labels_by_axis = dict(zip(self.axes, labels, strict=True))
+        tables = {"name": self.name, **self.experiment}
+        last_attacked = tables
+        for axis, label in labels_by_axis.items():
+            tables = _changed(tables, self.axes[axis][label])
+            if _table(tables, "devices").get("byzantine"):
+                last_attacked = tables
+
+        if labels in self.chosen:
+            _, overrides = self.chosen[labels]
+            tables = _changed(tables, overrides)
+
+        # A label that removes the attackers must not also weaken the defense.
+        return Variant(labels_by_axis, with_kept_tolerance(last_attacked, tables))
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
+        """The experiment of one run, and the source of its devices' local data, if any."""
         tables = {**variant.tables, "name": str(variant), "seed": seed}
-        return tables, self.data and self.data.replace("{seed}", str(seed))
+        if self.data is None:
+            return tables, None
+        return tables, self.data.replace("{seed}", str(seed))
 
     def tuning(self) -> "Study":
+        """The same grid with the seeds of `[tune]`."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
         if isinstance(seeds, int):
@@ -137,33 +180,38 @@ class Study(_Settings):
         return replace(self, seeds=seeds)
 
     def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
-        """Drop the tuned axis, and apply the chosen label to each variant instead."""
+        """Drop the tuned axis, and apply the chosen label to each variant instead.
+
+        Args:
+            labels: The chosen label on the tuned axis, by the labels on all other axes.
+        """
         assert self.tune is not None
-        axes = list(self.axes.values())
-        place = list(self.axes).index(self.tune.axis)
+        position = list(self.axes).index(self.tune.axis)
+        later_axes = list(self.axes.values())[position + 1 :]
 
-        def changes(variant: tuple[str, ...], label: str) -> Tables:
+        chosen = {}
+        for variant, label in labels.items():
+            overrides = self.axes[self.tune.axis][label]
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.
-            later = zip(axes[place:], (label, *variant[place:]), strict=True)
-            return reduce(_changed, (axis[own] for axis, own in later))
+            for later_axis, later_label in zip(later_axes, variant[position:], strict=True):
+                overrides = _changed(overrides, later_axis[later_label])
+            chosen[variant] = (label, overrides)
 
-        return replace(
-            self,
-            axes={axis: table for axis, table in self.axes.items() if axis != self.tune.axis},
-            chosen={of: (label, changes(of, label)) for of, label in labels.items()},
-            tune=None,
-        )
+        other_axes = {axis: table for axis, table in self.axes.items() if axis != self.tune.axis}
+        return replace(self, axes=other_axes, chosen=chosen, tune=None)
 
 
 @dataclass(frozen=True)
 class _Keys(_Settings):
+    """The top-level keys of a study file, as they are written."""
+
     name: str | None = None
     seeds: int | tuple[int, ...] = 3
 
 
 _TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
 _FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
-_EXPERIMENT_KEYS = {each.name for each in fields(Experiment)} - {"name"}
+_EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
 
 
 # The studies that used to be built in, by their directory in the repository.
@@ -216,46 +264,52 @@ def find_study(path: Path) -> Path:
 
 
 def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
-    """Read a study from a file, or from tables with paths relative to the current directory."""
-    path = source if isinstance(source, Path) else Path("study")
-    written = read_toml(source) if isinstance(source, Path) else source
+    """Read a study, and load the Python files of its claims and table values.
+
+    Args:
+        source: A study file, or its tables with paths relative to the current directory.
+        assignments: Overrides of the study's experiment, such as "rounds=20".
+
+    Raises:
+        ConfigError: The study is invalid. Its experiments are not checked until they are planned.
+    """
+    if isinstance(source, Path):
+        path = source
+        written: Tables = read_toml(source)
+    else:
+        path = Path("study")
+        written = source
     tables, directory = _with_base(written, path.parent.absolute(), "from")
+
     for assignment in assignments:
-        if assignment.partition("=")[0].strip() in ("seed", "name"):
+        key, _, _ = assignment.partition("=")
+        if key.strip() in ("seed", "name"):
             message = f"remove --set {assignment}: a study sets the seed and name of each run"
             raise ConfigError(message, key="--set", code="conflict")
+
     with error_context(f"{path}:"):
-        own = {key: value for key, value in tables.items() if key not in _TABLES}
-        if misplaced := sorted(own.keys() & _EXPERIMENT_KEYS):
-            if misplaced[0] not in written:
-                message = f"`from` must name a study file; {_FILE_HINT.format(written['from'])}"
-                raise ConfigError(message, key="from", code="conflict")
-            fix = "use 'seeds'" if misplaced[0] == "seed" else "in a study, put it in [experiment]"
-            message = f"unknown key {misplaced[0]!r}; {fix}"
-            raise ConfigError(message, key=misplaced[0], code="unknown-name")
-        if isinstance(file := tables.get("experiment"), str):
-            hint = _FILE_HINT.format(file)
-            raise invalid("experiment", file, "must be a table", hint, code="wrong-type")
-        keys = read_fields(_Keys, own, _TABLES)
+        _refuse_misplaced_experiment(tables, written)
+        top_level = {key: value for key, value in tables.items() if key not in _TABLES}
+        keys = read_fields(_Keys, top_level, _TABLES)
+
         experiment, base = _with_base(_table(tables, "experiment"), directory, "[experiment] from")
         if "network" in tables:
             experiment = _changed(experiment, {"network": _table(tables, "network")})
         experiment = changed_tables(experiment, assignments, base)
-        views = tables.get("table", {})
-        views = views if isinstance(views, list) else [_table(tables, "table")]
-        axes = {axis: _labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
-        if "search" in tables:
-            for label, kind in _BEFORE_SEARCH.items():
-                if label in axes.get("attack", {}):
-                    message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
-                    raise ConfigError(message, key="axis.attack", code="conflict")
-                axes["attack"] = {**axes.get("attack", {}), label: {"attack": {"kind": kind}}}
-        settings: dict[str, Any] = vars(keys) | {
-            "name": keys.name or path.stem,
-            "seeds": tuple(range(keys.seeds)) if isinstance(keys.seeds, int) else keys.seeds,
-            "tables": tuple(_table_options(view, directory) for view in views),
-            "data": keys.data and str(directory / keys.data),
-        }
+
+        result_tables = tables.get("table")
+        if not isinstance(result_tables, list):
+            result_tables = [_table(tables, "table")]
+        axes = _read_axes(tables)
+
+        settings = dict(vars(keys))
+        settings["name"] = keys.name or path.stem
+        if isinstance(keys.seeds, int):
+            settings["seeds"] = tuple(range(keys.seeds))
+        if keys.data:
+            settings["data"] = str(directory / keys.data)
+        settings["tables"] = tuple(_table_options(table, directory) for table in result_tables)
+
         for name, options in (("tune", Tuning), ("search", Search)):
             if name in tables:
                 with error_context(f"[{name}]"):
@@ -263,15 +317,54 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
                     settings[name] = read_fields(options, table)
         if keys.claims is not None:
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
-            settings |= load_references({"claims": claims}, directory)
+            settings.update(load_references({"claims": claims}, directory))
+
         return Study(experiment=experiment, directory=base, axes=axes, **settings)
+
+
+def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
+    """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table.
+
+    Args:
+        tables: The study, merged into the file that its key `from` names.
+        written: The study before that merge.
+    """
+    misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _TABLES)
+    if misplaced:
+        key = misplaced[0]
+        if key not in written:
+            message = f"`from` must name a study file; {_FILE_HINT.format(written['from'])}"
+            raise ConfigError(message, key="from", code="conflict")
+        fix = "use 'seeds'" if key == "seed" else "in a study, put it in [experiment]"
+        raise ConfigError(f"unknown key {key!r}; {fix}", key=key, code="unknown-name")
+
+    experiment = tables.get("experiment")
+    if isinstance(experiment, str):
+        hint = _FILE_HINT.format(experiment)
+        raise invalid("experiment", experiment, "must be a table", hint, code="wrong-type")
+
+
+def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
+    """The axes of a study, including the labels that `[search]` adds to the "attack" axis."""
+    axes = {axis: _labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
+    if "search" in tables:
+        attacks = dict(axes.get("attack", {}))
+        for label, kind in _BEFORE_SEARCH.items():
+            if label in attacks:
+                message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
+                raise ConfigError(message, key="axis.attack", code="conflict")
+            attacks[label] = {"attack": {"kind": kind}}
+        axes["attack"] = attacks
+    return axes
 
 
 def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
     """Merge the tables into the file named by `from`; also return the base for relative paths."""
     changes = dict(tables)
-    if (source := changes.pop("from", None)) is None:
+    source = changes.pop("from", None)
+    if source is None:
         return changes, directory
+
     require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
     path = directory / source
     base = read_toml(path)
@@ -282,7 +375,8 @@ def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any
 def _table_options(table: Tables, directory: Path) -> TableOptions:
     with error_context("[table]"):
         table = load_references(table, directory)
-        if isinstance(values := table.get("value"), list):
+        values = table.get("value")
+        if isinstance(values, list):  # load_references skips strings inside lists
             loaded = [load_references({"value": value}, directory)["value"] for value in values]
             table = {**table, "value": loaded}
         return read_fields(TableOptions, table)
@@ -297,32 +391,38 @@ def _table(tables: Tables, name: str) -> dict[str, Any]:
 def _labels(axis: str, labels: Any) -> Mapping[str, Tables]:
     """The overrides by label; `every = "attacks"` expands to one label per kind of attack."""
     require(isinstance(labels, dict), f"axis.{axis}", labels, "must be a table", code="wrong-type")
-    result: dict[str, Any] = {}
-    if isinstance(family := labels.get("every"), str):
+
+    expanded: dict[str, Any] = {}
+    family = labels.get("every")
+    if isinstance(family, str):
         families = [name for name in REGISTRIES if name != "preaggregators"]
         require_known(f"[axis.{axis}] every", family, families)
         key = family.removesuffix("s")
-        result = {kind: {key: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
+        expanded = {kind: {key: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
         labels = {label: change for label, change in labels.items() if label != "every"}
+
     for label, change in labels.items():
         place = f'[axis.{axis}] "{label}"'
         if not isinstance(change, dict):
             message = f"{place} must be a table of overrides, such as {{ coding.load = 3 }}"
             raise ConfigError(message, key=f"axis.{axis}", code="wrong-type")
-        if reserved := [key for key in ("seed", "name") if key in change]:
-            message = f"{place} cannot set {reserved[0]}: the study sets it for each run"
-            raise ConfigError(message, key=f"axis.{axis}", code="conflict")
-    return {**result, **labels}
+        for reserved in ("seed", "name"):
+            if reserved in change:
+                message = f"{place} cannot set {reserved}: the study sets it for each run"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+    return {**expanded, **labels}
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:
-    if axis := next((each for each in axes if each in columns), None):
-        message = f"rename [axis.{axis}]: the result files have a column with that name"
-        raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+    """Raise ConfigError if an axis has the name of a column of the result files."""
+    for axis in axes:
+        if axis in columns:
+            message = f"rename [axis.{axis}]: the result files have a column with that name"
+            raise ConfigError(message, key=f"axis.{axis}", code="conflict")
 
 
 def require_known(key: str, name: str, known: Collection[str]) -> None:
-    require(name in known, key, name, f"must be one of {[*known]}", code="unknown-name")
+    require(name in known, key, name, f"must be one of {list(known)}", code="unknown-name")
 
 
 def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
@@ -332,15 +432,21 @@ def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
         old = result.get(key)
         if key == "preset" and isinstance(old, str):
             old = {"kind": old}
+
         merges = isinstance(change, Mapping) and not replaces_table(key, change)
-        result[key] = _changed(old, change) if merges and isinstance(old, Mapping) else change
+        if merges and isinstance(old, Mapping):
+            result[key] = _changed(old, change)
+        else:
+            result[key] = change
     return result
 
 
 def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
     """Flatten nested tables and lists into pairs such as ("step.learning_rate", 0.1)."""
-    if isinstance(value, Mapping | list):
-        for name, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    if isinstance(value, Mapping):
+        for name, inner in value.items():
             yield from leaves(inner, f"{key}.{name}".lstrip("."))
     else:
         yield key, value

@@ -41,13 +41,23 @@ class Trial:
 
     def __str__(self) -> str:
         """The attack and its parameters, such as "alie, z = 1.5"."""
-        given = [f"{key} = {json.dumps(x)}" for key, x in self.attack.items() if key != "kind"]
-        return ", ".join([self.attack["kind"], *sorted(given)])
+        parameters = [
+            f"{key} = {json.dumps(value)}" for key, value in self.attack.items() if key != "kind"
+        ]
+        return ", ".join([self.attack["kind"], *sorted(parameters)])
 
 
 @dataclass(eq=False, repr=False)
 class StudyResults:
-    """The results of a study. `runs` maps the labels of each variant to one run per seed."""
+    """The results of a study.
+
+    Attributes:
+        runs: One run per seed, by the labels of each variant in the order of the axes.
+        tuning: The results of the grid that `[tune]` chose from, if any.
+        trials: The attacks that `[search]` tried.
+        finished: All runs that did not fail.
+        metrics: The names of the metrics of the finished runs.
+    """
 
     study: Study
     runs: Mapping[tuple[str, ...], Sequence[RunResult]]
@@ -55,29 +65,40 @@ class StudyResults:
     trials: Sequence[Trial] = ()
 
     def __post_init__(self) -> None:
-        self.finished = [run for own in self.runs.values() for run in own if run.failure is None]
+        self.finished: list[RunResult] = []
+        for runs in self.runs.values():
+            self.finished += [run for run in runs if run.failure is None]
         self.metrics = list(dict.fromkeys(name for run in self.finished for name in run.metrics))
 
     @property
     def default_metric(self) -> str:
         """Accuracy or perplexity if available, otherwise loss; the server's before the sites'."""
-        names = "accuracy", "perplexity", "loss", "site_accuracy", "site_loss", *self.metrics
-        return next((name for name in names if name in self.metrics), "loss")
+        for name in ("accuracy", "perplexity", "loss", "site_accuracy", "site_loss"):
+            if name in self.metrics:
+                return name
+        return self.metrics[0] if self.metrics else "loss"
 
     @property
     def seconds_name(self) -> str:
-        return "simulated seconds" if any(x.is_simulated for x in self.finished) else "seconds"
+        """The unit of time, for captions and axis labels."""
+        is_simulated = any(run.is_simulated for run in self.finished)
+        return "simulated seconds" if is_simulated else "seconds"
 
     @property
     def rounds(self) -> int:
+        """The number of rounds of the longest finished run."""
         return max((run.rounds[-1] for run in self.finished), default=0)
 
     @property
     def versions(self) -> dict[str, str]:
         """The versions that computed the runs; different values are joined by "or"."""
-        used = [run.versions for _, _, run in self.all_runs() if run.has_begun]
-        names = dict.fromkeys(name for each in used for name in each)
-        return {x: " or ".join(sorted({each.get(x, "unknown") for each in used})) for x in names}
+        runs = [run for _, _, run in self.all_runs() if run.has_begun]
+        names = dict.fromkeys(name for run in runs for name in run.versions)
+        joined = {}
+        for name in names:
+            used = {run.versions.get(name, "unknown") for run in runs}
+            joined[name] = " or ".join(sorted(used))
+        return joined
 
     def all_runs(self) -> Iterator[tuple[dict[str, str], int, RunResult]]:
         """Yield the labels by axis, the seed and the result of every run."""
@@ -87,20 +108,26 @@ class StudyResults:
 
     def log_warnings(self) -> None:
         """Log the warnings of one example run per variant, with the most widespread ones first."""
-        counts = Counter(text for _, _, run in self.all_runs() for text in {*run.warnings})
-        examples: dict[str, str] = {}
+        counts: Counter[str] = Counter()
+        examples: dict[str, str] = {}  # the name of a run, by warning
         for labels, runs in self.runs.items():
-            seeds = zip(self.study.seeds, runs, strict=True)
-            seed, run = max(seeds, key=lambda each: len(each[1].warnings))
-            for text in run.warnings:
-                examples.setdefault(text, ", ".join([*labels, f"seed {seed}"]))
+            by_seed = dict(zip(self.study.seeds, runs, strict=True))
+            for run in runs:
+                counts.update(set(run.warnings))
+            example_seed = max(by_seed, key=lambda seed: len(by_seed[seed].warnings))
+            for text in by_seed[example_seed].warnings:
+                examples.setdefault(text, ", ".join([*labels, f"seed {example_seed}"]))
+
         total = len(self.runs) * len(self.study.seeds)
         shown = sorted(examples, key=lambda text: -counts[text])[:_MAX_WARNINGS]
         for text in shown:
             share = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
             logger.warning("%s%s: %s", share, examples[text], text)
-        if more := len(counts) - len(shown):
-            logger.warning("results.json lists %d more warning%s", more, "s" * (more > 1))
+
+        omitted = len(counts) - len(shown)
+        if omitted:
+            noun = "warnings" if omitted > 1 else "warning"
+            logger.warning("results.json lists %d more %s", omitted, noun)
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError unless the name is a function, or a metric or total of the runs."""
@@ -114,10 +141,12 @@ class StudyResults:
         """
         if isinstance(value, str):
             self.check_value("value", value)
-        return Values(
-            (labels[0] if len(labels) == 1 else labels, np.array([measure(value, x) for x in runs]))
-            for labels, runs in self.runs.items()
-        )
+
+        values = Values()
+        for labels, runs in self.runs.items():
+            key = labels[0] if len(labels) == 1 else labels
+            values[key] = np.array([measure(value, run) for run in runs])
+        return values
 
     def where(self, **labels: str) -> "StudyResults":
         """Select results by label, such as `where(method="mean")`, and drop the selected axes."""
@@ -125,14 +154,18 @@ class StudyResults:
         for axis, label in labels.items():
             require_known("axis", axis, axes)
             require_known(axis, label, axes[axis])
+
         remaining = {axis: changes for axis, changes in axes.items() if axis not in labels}
         runs: dict[tuple[str, ...], list[RunResult]] = {}
         for variant, _, run in self.all_runs():
-            if labels.items() <= variant.items():
-                runs.setdefault(tuple(variant[axis] for axis in remaining), []).append(run)
+            if all(variant[axis] == label for axis, label in labels.items()):
+                remaining_labels = tuple(variant[axis] for axis in remaining)
+                runs.setdefault(remaining_labels, []).append(run)
         return StudyResults(replace(self.study, axes=remaining, tables=(), chosen={}), runs)
 
     def until(self, rounds: float) -> "StudyResults":
         """The results as they were after a given number of rounds."""
-        runs = {labels: [run.until(rounds) for run in own] for labels, own in self.runs.items()}
-        return StudyResults(self.study, runs)
+        earlier = {
+            labels: [run.until(rounds) for run in runs] for labels, runs in self.runs.items()
+        }
+        return StudyResults(self.study, earlier)

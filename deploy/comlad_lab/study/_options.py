@@ -31,23 +31,31 @@ class TableOptions:
     digits: int | None = None  # decimals (default: chosen from the errors)
 
     def __post_init__(self) -> None:
-        require(0 <= (self.digits or 0) <= 15, "digits", self.digits, "must be between 0 and 15")
+        if self.digits is not None:
+            require(0 <= self.digits <= 15, "digits", self.digits, "must be between 0 and 15")
         require(0 <= self.last < 1, "last", self.last, "must be at least 0 and less than 1")
-        is_valid = self.relative_to is None or isinstance(self.target, float)
-        require(is_valid, "target", self.target, "must be a number if relative_to is set")
+        if self.relative_to is not None:
+            is_number = isinstance(self.target, float)
+            require(is_number, "target", self.target, "must be a number if relative_to is set")
+
         if isinstance(self.value, tuple) and self.columns:
             message = "columns cannot be set if value is a list: each value gets its own column"
             raise ConfigError(message, key="columns", code="conflict")
-        if self.last > 0 and (self.target is not None or self.at not in (None, "rounds")):
+
+        compares_at_last_round = self.target is None and self.at in (None, "rounds")
+        if self.last > 0 and not compares_at_last_round:
             message = 'last cannot be combined with target, and requires at = "rounds"'
             raise ConfigError(message, key="last", code="conflict")
+
         values = self.value if isinstance(self.value, tuple) else [self.value]
-        if (self.last > 0 or self.at is not None) and any(map(is_reference, values)):
+        needs_curve = self.last > 0 or self.at is not None
+        if needs_curve and any(is_reference(value) for value in values):
             message = "value cannot be a function if `at` or `last` is set; use a metric"
             raise ConfigError(message, key="value", code="conflict")
 
     @property
     def axes(self) -> list[str]:
+        """The axes of the study that the table names."""
         return [axis for axis in (self.rows, self.columns, self.worst, self.mean) if axis]
 
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from textwrap import fill
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from matplotlib import ticker
@@ -23,7 +23,7 @@ from comlad_lab.study._run_result import RunResult
 # The number of distinct combinations of color and line style.
 MAX_CURVES = 24
 _DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
-_POINTS = 200
+_POINTS = 200  # per curve, at most
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 # Roughly evenly spaced on a logit axis. A wide axis uses every second tick.
@@ -35,8 +35,18 @@ _SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0
 # The line width (in characters) and line height of a curve's label.
 _LABEL_WIDTH = 24
 _LINE_INCHES = 0.165
-# The last value, the label, the color and the line style of a curve.
-CurveEnd = tuple[float, str, str, Any]
+
+_BAR_HEIGHT = 0.66  # as a fraction of a row
+_TEXT_COLOR = "#333333"
+
+
+class _CurveEnd(NamedTuple):
+    """The last value of a curve, and how its label is drawn."""
+
+    value: float
+    label: str
+    color: str
+    dashes: Any  # a matplotlib line style
 
 
 def draw_curves(results: StudyResults, metric: str, across: str | None) -> StyledFigure:
@@ -46,63 +56,83 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
     values differ, each run is divided by its own; otherwise that spread would hide the progress.
     """
     name = value_name(metric)
-    starts = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
-    is_spread = bool(starts) and min(starts) > 0 and max(starts) > 1.001 * min(starts)
-    if is_spread and metric not in SCORES:
+    if metric not in SCORES and _initial_values_differ(results, metric):
         results = _relative_to_initial(results, metric)
         name = f"{name} / initial {name}"
-    panels: dict[str, dict[str, Sequence[RunResult]]] = {}
-    for labels, runs in results.runs.items():
-        chosen = dict(zip(results.study.axes, labels, strict=True))
-        panel = "" if across is None else chosen.pop(across)
-        panels.setdefault(panel, {})[", ".join(chosen.values())] = runs
+
+    panels: dict[str, dict[str, Sequence[RunResult]]] = {}  # by title and by the curve's label
+    for variant, runs in results.runs.items():
+        labels = dict(zip(results.study.axes, variant, strict=True))
+        title = "" if across is None else labels.pop(across)
+        panels.setdefault(title, {})[", ".join(labels.values())] = runs
+
     is_timed = any(run.is_simulated or run.round_seconds for run in results.finished)
-    count = max(map(len, panels.values()))
-    height = max(3.3, 0.6 + 0.36 * count)  # room for two-line labels
+    most_curves = max(len(curves) for curves in panels.values())
+    height = max(3.3, 0.6 + 0.36 * most_curves)  # room for two-line labels
     with drawing(10, height * len(panels)) as figure:
         grid = figure.subplots(len(panels), 2, sharey=True, squeeze=False)
         figure.subplots_adjust(left=0.065, right=0.76, wspace=0.08, hspace=0.9 / (height - 0.9))
-        ends = []
-        for (left, right), (panel, curves) in zip(grid, panels.items(), strict=True):
-            ends.append(_draw_row(left, right, curves, metric, is_timed))
+
+        ends_by_row = []
+        for (left, right), (title, curves) in zip(grid, panels.items(), strict=True):
+            ends_by_row.append(_draw_row(left, right, curves, metric=metric, is_timed=is_timed))
             left.set_ylabel(name)
-            left.set_title(panel)
+            left.set_title(title)
+
+        # The positions of the labels depend on the scale, so set it first.
         _scale_values(grid[0][0], results, metric)
-        for (_, right), own in zip(grid, ends, strict=True):
-            _label_ends(right, own, show_dashes=count > 1)
-        grid[-1][0].set_xlabel(results.seconds_name if is_timed else "rounds")
-        grid[-1][1].set_xlabel("uplink bytes of all devices")
+        for (_, right), ends in zip(grid, ends_by_row, strict=True):
+            _label_ends(right, ends, show_dashes=most_curves > 1)
+
+        bottom_left, bottom_right = grid[-1]
+        bottom_left.set_xlabel(results.seconds_name if is_timed else "rounds")
+        bottom_right.set_xlabel("uplink bytes of all devices")
     return figure
+
+
+def _initial_values_differ(results: StudyResults, metric: str) -> bool:
+    """Return True if the initial values are all positive, and differ by more than 0.1%."""
+    initial = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
+    return bool(initial) and min(initial) > 0 and max(initial) > 1.001 * min(initial)
 
 
 def _relative_to_initial(results: StudyResults, metric: str) -> StudyResults:
     def divided(run: RunResult) -> RunResult:
-        values = [value / run.metrics[metric][0] for value in run.metrics[metric]]
-        return replace(run, metrics={metric: values})
+        curve = run.metrics[metric]
+        return replace(run, metrics={metric: [value / curve[0] for value in curve]})
 
-    runs = {of: [*map(divided, _finished(own, metric))] for of, own in results.runs.items()}
-    return StudyResults(results.study, runs)
+    relative = {}
+    for labels, runs in results.runs.items():
+        relative[labels] = [divided(run) for run in _finished(runs, metric)]
+    return StudyResults(results.study, relative)
 
 
 def _draw_row(
     left: Axes, right: Axes, curves: Mapping[str, Sequence[RunResult]], metric: str, is_timed: bool
-) -> list[CurveEnd]:
-    ends, opacity = [], min(0.15, 0.6 / len(curves))  # many bands may overlap
-    for index, (name, runs) in enumerate(curves.items()):
-        if not (finished := _finished(runs, metric)):
+) -> list[_CurveEnd]:
+    """Draw the curves over rounds or seconds on the left, and over bytes on the right."""
+    ends = []
+    opacity = min(0.15, 0.6 / len(curves))  # many bands may overlap
+    left_unit = "seconds" if is_timed else "rounds"
+    for index, (label, runs) in enumerate(curves.items()):
+        finished = _finished(runs, metric)
+        if not finished:
             continue
+
         # Without the shift, the combinations of color and dashes would repeat after 12 curves.
         color = COLORS[index % len(COLORS)]
-        dash = _DASHES[(index + index // 12) % len(_DASHES)]
-        ends.append((float(np.mean([run.final[metric] for run in finished])), name, color, dash))
-        for axes, kind in ((left, "seconds" if is_timed else "rounds"), (right, "bytes")):
-            x, values = _interpolated(finished, metric, kind)
-            low = values.min(axis=0)
-            high = values.max(axis=0)
-            mean = values.mean(axis=0)
+        dashes = _DASHES[(index + index // 12) % len(_DASHES)]
+        final = float(np.mean([run.final[metric] for run in finished]))
+        ends.append(_CurveEnd(final, label, color, dashes))
+
+        for axes, unit in ((left, left_unit), (right, "bytes")):
+            x, values = _interpolated(finished, metric, unit)
+            low, high = values.min(axis=0), values.max(axis=0)
             axes.fill_between(x, low, high, color=color, alpha=opacity, linewidth=0)
-            axes.plot(x, mean, color=color, linestyle=dash)
-    if is_timed and left.get_xlim()[1] > 0.1:  # an unlimited network takes no time
+            axes.plot(x, values.mean(axis=0), color=color, linestyle=dashes)
+
+    _, left_end = left.get_xlim()
+    if is_timed and left_end > 0.1:  # an unlimited network takes no time
         left.set_xscale("log")
         _label_ticks(left.xaxis, _power_of_ten)
     else:
@@ -113,39 +143,51 @@ def _draw_row(
 
 
 def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
+    """Set the y axis: linear for accuracies and R², otherwise logarithmic."""
     if metric in ACCURACIES:
         axes.set_ylim(0, 1)
         axes.yaxis.set_major_formatter(ticker.PercentFormatter(1))
         return
     if metric == "r2":  # has no lower bound
-        axes.set_ylim(max(axes.get_ylim()[0], -1), 1)
+        bottom, _ = axes.get_ylim()
+        axes.set_ylim(max(bottom, -1), 1)
         return
+
     axes.set_yscale("log")
     runs = _finished(results.finished, metric)
-    first = max((run.metrics[metric][0] for run in runs), default=np.nan)
-    if np.isfinite(first) and axes.get_ylim()[1] > 10 * first > 0:
-        axes.set_ylim(top=10 * first)  # a run that diverges would flatten all others
+    ceiling = 10 * max((run.metrics[metric][0] for run in runs), default=np.nan)
+    _, top = axes.get_ylim()
+    if 0 < ceiling < top:
+        axes.set_ylim(top=ceiling)  # a run that diverges would flatten all others
     _label_ticks(axes.yaxis, _power_of_ten)
 
 
-def _label_ends(axes: Axes, ends: Sequence[CurveEnd], show_dashes: bool) -> None:
+def _label_ends(axes: Axes, ends: Sequence[_CurveEnd], show_dashes: bool) -> None:
     """Label curves to the right of the axes, near their ends and without overlaps."""
     if not ends:
         return
-    values, labels, colors, dashes = zip(*ends, strict=True)
-    texts = ["\n".join(fill(line, _LABEL_WIDTH) for line in label.splitlines()) for label in labels]
+
+    texts = []
+    for end in ends:
+        texts.append("\n".join(fill(line, _LABEL_WIDTH) for line in end.label.splitlines()))
+    most_lines = max(text.count("\n") + 1 for text in texts)
+
+    # All lengths below are fractions of the axes' width or height.
     extent = axes.get_window_extent()
-    lines = max(text.count("\n") + 1 for text in texts)
     inch = axes.figure.dpi / extent.width
-    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * lines
-    points = axes.transData.transform([(1.0, value) for value in values])
-    heights = _spread(axes.transAxes.inverted().transform(points)[:, 1].tolist(), pitch)
-    for text, color, dash, y in zip(texts, colors, dashes, heights, strict=True):
-        style: dict[str, Any] = {"color": color, "transform": axes.transAxes, "clip_on": False}
-        x = 1 + (0.5 if show_dashes else 0.125) * inch
-        axes.text(x, y, text, va="center", fontweight="bold", **style)
+    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * most_lines
+    pixels = axes.transData.transform([(1.0, end.value) for end in ends])
+    end_heights = axes.transAxes.inverted().transform(pixels)[:, 1]
+    heights = _spread(end_heights.tolist(), pitch)
+
+    indent = 0.5 if show_dashes else 0.125
+    for end, text, y in zip(ends, texts, heights, strict=True):
+        style: dict[str, Any] = {"color": end.color, "transform": axes.transAxes, "clip_on": False}
+        axes.text(1 + indent * inch, y, text, va="center", fontweight="bold", **style)
         if show_dashes:
-            sample = Line2D((1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=dash, **style)
+            sample = Line2D(
+                (1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=end.dashes, **style
+            )
             axes.add_line(sample)
 
 
@@ -155,6 +197,7 @@ def _spread(heights: Sequence[float], pitch: float) -> list[float]:
     result = list(heights)
     for below, above in pairwise(order):
         result[above] = max(result[above], result[below] + pitch)
+
     limit = 1.0
     for index in reversed(order):
         result[index] = min(result[index], limit)
@@ -172,76 +215,104 @@ def _label_ticks(axis: Axis, text: ticker.Formatter | Callable[[float, float], s
     axis.set_minor_formatter("")
 
 
-def _power_of_ten(value: float, _: float) -> str:
-    """Format a number such as 10⁻⁵; matplotlib's formatter would require math parsing."""
-    mantissa, _e, exponent = f"{value:g}".partition("e")
+def _power_of_ten(value: float, position: float) -> str:
+    """Format a tick such as 10⁻⁵; matplotlib's formatter would require math parsing."""
+    mantissa, _, exponent = f"{value:g}".partition("e")
     if not exponent:
         return mantissa
-    power = f"10{str(int(exponent)).translate(_SUPERSCRIPTS)}"
-    return power if mantissa == "1" else f"{mantissa}·{power}"
+    superscript = str(int(exponent)).translate(_SUPERSCRIPTS)
+    return f"10{superscript}" if mantissa == "1" else f"{mantissa}·10{superscript}"
 
 
 def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
     return [run for run in runs if run.failure is None and metric in run.metrics]
 
 
-def _interpolated(runs: Sequence[RunResult], metric: str, kind: str) -> tuple[np.ndarray, ...]:
-    """The x values that all runs reach, and each run's metric interpolated at them."""
-    axes = [np.asarray(run.axis(kind), float) for run in runs]
-    last = min(axis[-1] for axis in axes)
-    x = np.append(axes[0][axes[0] < last], last)
-    x = x[np.unique(np.linspace(0, len(x) - 1, _POINTS).astype(int))]
-    x = x if kind == "rounds" else x[x > 0]  # the other axes are logarithmic
-    values = [np.interp(x, axis, run.metrics[metric]) for axis, run in zip(axes, runs, strict=True)]
+def _interpolated(
+    runs: Sequence[RunResult], metric: str, unit: str
+) -> tuple[np.ndarray, np.ndarray]:
+    """The x values that all runs reach, and the metric there, of shape (runs, points)."""
+    run_xs = [np.asarray(run.axis(unit), float) for run in runs]
+    common_end = min(run_x[-1] for run_x in run_xs)
+    first = run_xs[0]
+    x = np.append(first[first < common_end], common_end)
+
+    kept = np.unique(np.linspace(0, len(x) - 1, _POINTS).astype(int))
+    x = x[kept]
+    if unit != "rounds":  # the other axes are logarithmic
+        x = x[x > 0]
+
+    values = [
+        np.interp(x, run_x, run.metrics[metric]) for run_x, run in zip(run_xs, runs, strict=True)
+    ]
     return x, np.array(values)
 
 
 def draw_heat_map(cells: Cells) -> StyledFigure:
     """Draw a table's means as a heat map (best is darkest); a second row axis adds panels."""
-    panels: dict[str, dict[str, dict[str, Cell]]] = {}
+    panels: dict[str, dict[str, dict[str, Cell]]] = {}  # by title, row and column
     for labels, row in cells.table.items():
-        title, name = (labels[0], ", ".join(labels[1:])) if len(labels) > 1 else ("", labels[0])
-        panels.setdefault(title, {})[name] = row
-    columns = [fill(column, 16) for column in cells.columns]
-    longest = max(len(line) for column in columns for line in column.splitlines())
-    is_dense = len(columns) > 8  # then use small cells and vertical labels
-    width = 0.42 if is_dense else max(1.0, 0.2 + 0.08 * longest)
-    row_height = 0.25 if is_dense else 0.4
+        if len(labels) > 1:
+            title = labels[0]
+            row_name = ", ".join(labels[1:])
+        else:
+            title = ""
+            row_name = labels[0]
+        panels.setdefault(title, {})[row_name] = row
+
+    headings = [fill(column, 16) for column in cells.columns]
+    is_dense = len(headings) > 8  # then use small cells and vertical labels
+    if is_dense:
+        cell_width, cell_height = 0.42, 0.25
+    else:
+        longest = max(len(line) for heading in headings for line in heading.splitlines())
+        cell_width, cell_height = max(1.0, 0.2 + 0.08 * longest), 0.4
     title_height = 0.3
-    height = row_height * len(cells.table) + title_height * (len(panels) - 1)
-    with drawing(width * len(columns), height) as figure:
+    height = cell_height * len(cells.table) + title_height * (len(panels) - 1)
+
+    with drawing(cell_width * len(headings), height) as figure:
         grid = figure.subplots(len(panels), 1, sharex=True, squeeze=False)[:, 0]
-        rows = len(cells.table) / len(panels)
-        space = title_height / (row_height * rows)
+        rows_per_panel = len(cells.table) / len(panels)
+        space = title_height / (cell_height * rows_per_panel)
         figure.subplots_adjust(left=0, right=1, bottom=0, top=1, hspace=space)
-        shades = _shades(cells)
-        formats = {column: cells.format(column) for column in cells.columns}
-        for axes, (title, panel) in zip(grid, panels.items(), strict=True):
-            own = shades[: len(panel)]
-            shades = shades[len(panel) :]
-            axes.imshow(own, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
+
+        shades_by_panel = np.split(_shades(cells), len(panels))
+        for axes, title, shades in zip(grid, panels, shades_by_panel, strict=True):
+            rows = panels[title]
+            axes.imshow(shades, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
             axes.grid(visible=False)
             axes.set_title(title)
-            axes.set_xticks(range(len(columns)), columns, rotation=90 if is_dense else 0)
-            axes.set_yticks(range(len(panel)), list(panel))
+            axes.set_xticks(range(len(headings)), headings, rotation=90 if is_dense else 0)
+            axes.set_yticks(range(len(rows)), list(rows))
             axes.tick_params(length=0)
             axes.spines[:].set_visible(False)
-            for y, row in enumerate(panel.values()):
-                for x, (column, cell) in enumerate(row.items()):
-                    color = "#FFFFFF" if own[y, x] > 0.6 else "#333333"
-                    text = "failed" if cell.failure else formats[column](cell.mean)
-                    size = 7 if is_dense else None
-                    text = text[1:] if is_dense and text.startswith("0.") else text
-                    axes.text(x, y, text, ha="center", va="center", color=color, fontsize=size)
+            _write_means(axes, cells, rows=list(rows.values()), shades=shades, is_dense=is_dense)
         grid[-1].set_xlabel(cells.across or "")
     return figure
+
+
+def _write_means(
+    axes: Axes, cells: Cells, rows: Sequence[Mapping[str, Cell]], shades: np.ndarray, is_dense: bool
+) -> None:
+    """Write each mean into its cell of a heat map."""
+    formats = {column: cells.format(column) for column in cells.columns}
+    font_size = 7 if is_dense else None
+    for y, row in enumerate(rows):
+        for x, (column, cell) in enumerate(row.items()):
+            text = "failed" if cell.failure else formats[column](cell.mean)
+            if is_dense and text.startswith("0."):
+                text = text.removeprefix("0")
+            color = "#FFFFFF" if shades[y, x] > 0.6 else _TEXT_COLOR
+            axes.text(x, y, text, ha="center", va="center", color=color, fontsize=font_size)
 
 
 def _shades(cells: Cells) -> np.ndarray:
     """The shade of each cell, from 0 for the worst mean to 1 for the best; NaN if missing."""
     means = np.array([[cell.mean for cell in row.values()] for row in cells.table.values()])
     largest_is_best = cells.largest_is_best(cells.columns[0])
+    # Losses and costs span orders of magnitude.
     values = means if largest_is_best else np.log(np.maximum(means, 1e-300))
+
     finite = values[np.isfinite(values)]
     if finite.size == 0 or np.ptp(finite) == 0:
         return np.where(np.isfinite(values), 0.0, np.nan)
@@ -255,25 +326,20 @@ def draw_points(cells: Cells) -> StyledFigure:
     Accuracies use a logit scale, on which halving the error rate is about the same step everywhere.
     """
     count = len(cells.columns)
+    width = 4.0 * count
     height = 0.5 + 0.26 * len(cells.table)
-    with _row_panels(4.0 * count, height, cells.table, count, 0.08) as (figure, panels):
+    with _row_panels(width, height, rows=cells.table, count=count, gap=0.08) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
-            value = cells.value_of(column)
-            for y, row in enumerate(cells.table.values()):
-                cell = row[column]
+            column_cells = [row[column] for row in cells.table.values()]
+            for y, cell in enumerate(column_cells):
                 axes.plot(cell.values, np.full(len(cell.values), y), "|", color="#9FBFD6")
                 error = cells.error(cell)
                 axes.errorbar(cell.mean, y, xerr=error, fmt="o", color="#0A4A78", markersize=4)
+
+            value = cells.value_of(column)
             if value in ACCURACIES and cells.target is None:
-                axes.set_xscale("logit", nonpositive="clip")
-                low, high = axes.get_xlim()
-                is_wide = high * (1 - low) > 200 * low * (1 - high)
-                ticks = [tick for tick in _ACCURACY_TICKS[:: 1 + is_wide] if low <= tick <= high]
-                locator = ticker.FixedLocator(ticks) if ticks[1:] else ticker.MaxNLocator(4)
-                axes.xaxis.set_major_locator(locator)
-                axes.xaxis.set_major_formatter(ticker.PercentFormatter(1))
-                axes.xaxis.set_minor_locator(ticker.NullLocator())
-            elif min(row[column].values.min() for row in cells.table.values()) > 0:
+                _use_logit_scale(axes)
+            elif min(cell.values.min() for cell in column_cells) > 0:
                 axes.set_xscale("log")
                 _label_ticks(axes.xaxis, _power_of_ten)
             axes.set_xlabel(value_name(value) if cells.target is None else f"{cells.at} to target")
@@ -281,21 +347,49 @@ def draw_points(cells: Cells) -> StyledFigure:
     return figure
 
 
+def _use_logit_scale(axes: Axes) -> None:
+    """Show accuracies on a logit x axis, with ticks in percent."""
+    axes.set_xscale("logit", nonpositive="clip")
+    low, high = axes.get_xlim()
+    is_wide = high * (1 - low) > 200 * low * (1 - high)  # the odds ratio of the ends exceeds 200
+    candidates = _ACCURACY_TICKS[::2] if is_wide else _ACCURACY_TICKS
+    ticks = [tick for tick in candidates if low <= tick <= high]
+
+    locator = ticker.FixedLocator(ticks) if len(ticks) > 1 else ticker.MaxNLocator(4)
+    axes.xaxis.set_major_locator(locator)
+    axes.xaxis.set_major_formatter(ticker.PercentFormatter(1))
+    axes.xaxis.set_minor_locator(ticker.NullLocator())
+
+
 def draw_traffic(results: StudyResults) -> StyledFigure:
-    finished = {of: [x for x in runs if x.failure is None] for of, runs in results.runs.items()}
-    bars = {labels: runs for labels, runs in finished.items() if runs}
-    with _row_panels(10, 0.9 + 0.36 * len(bars), bars, 2, 0.06) as (figure, panels):
-        for axes, way, verb in zip(panels, ("up", "down"), ("sent", "received"), strict=True):
-            below = np.zeros(len(bars))
+    """Draw the bytes per round and device in each direction, stacked by protocol layer."""
+    bars = {}
+    for labels, runs in results.runs.items():
+        finished = [run for run in runs if run.failure is None]
+        if finished:
+            bars[labels] = finished
+
+    def mean_bytes(runs: Sequence[RunResult], direction: str, layer: str) -> float:
+        return float(np.mean([run.per_round(run.bytes[direction][layer]) for run in runs]))
+
+    rows = range(len(bars))
+    height = 0.9 + 0.36 * len(bars)
+    with _row_panels(10, height, rows=bars, count=2, gap=0.06) as (figure, panels):
+        for axes, direction, verb in zip(panels, ("up", "down"), ("sent", "received"), strict=True):
+            # Each layer's count includes the layers inside it, so only the difference is drawn.
+            inner = np.zeros(len(bars))
             for layer, (label, color) in LAYERS.items():
-                if all(layer in run.bytes[way] for run in results.finished):
-                    sizes = ([x.per_round(x.bytes[way][layer]) for x in of] for of in bars.values())
-                    ends = np.array([*map(np.mean, sizes)])
-                    rows = range(len(bars))
-                    drawn = axes.barh(rows, ends - below, 0.66, below, color=color, label=label)
-                    below = ends
-            axes.bar_label(drawn, [f"{end:,.0f}" for end in below], padding=4, color="#333333")
-            axes.set(xlim=(0, 1.15 * below.max()), xlabel=f"bytes {verb} per round and device")
+                if all(layer in run.bytes[direction] for run in results.finished):
+                    outer = np.array([mean_bytes(runs, direction, layer) for runs in bars.values()])
+                    drawn = axes.barh(
+                        rows, outer - inner, _BAR_HEIGHT, left=inner, color=color, label=label
+                    )
+                    inner = outer
+
+            totals = inner
+            texts = [f"{total:,.0f}" for total in totals]
+            axes.bar_label(drawn, texts, padding=4, color=_TEXT_COLOR)
+            axes.set(xlim=(0, 1.15 * totals.max()), xlabel=f"bytes {verb} per round and device")
             axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
             axes.grid(axis="y", visible=False)
         panels[0].legend(loc="lower left", bbox_to_anchor=(-0.02, 1), ncols=4, handlelength=1.0)
@@ -308,31 +402,41 @@ def draw_times(cells: Cells) -> StyledFigure:
     count = len(cells.columns)
     width = 1 + 3.0 * max(count, 2)
     height = 1 + 0.36 * len(rows)
-    with _row_panels(width, height, cells.table, count, 0.14) as (figure, panels):
+    with _row_panels(width, height, rows=cells.table, count=count, gap=0.14) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
             means = np.array([row[column].mean for row in cells.table.values()])
             shares = np.array([_shares(cells, labels, column) for labels in cells.table])
-            lengths = np.nan_to_num(means)[:, None] * shares
-            left = np.zeros(len(rows))
+            lengths = np.nan_to_num(means)[:, None] * shares  # shape (rows, parts)
+
+            ends = np.zeros(len(rows))
             for (part, color), length in zip(ROUND_PARTS.items(), lengths.T, strict=True):
-                axes.barh(rows, length, 0.66, left=left, color=color, label=part)
-                left = left + length
-            for row, (mean, end) in enumerate(zip(means, left, strict=True)):
+                axes.barh(rows, length, _BAR_HEIGHT, left=ends, color=color, label=part)
+                ends = ends + length
+            for row, (mean, end) in enumerate(zip(means, ends, strict=True)):
                 text = f" {mean:,.1f} s" if np.isfinite(mean) else " not reached"
-                axes.text(end, row, text, va="center", color="#333333")
-            axes.set(xlim=(0, 1.3 * left.max() or 1), title=column if cells.across else "")
+                axes.text(end, row, text, va="center", color=_TEXT_COLOR)
+
+            right_limit = 1.3 * ends.max() if ends.any() else 1
+            axes.set(xlim=(0, right_limit), title=column if cells.across else "")
             axes.set_xlabel(f"seconds to {value_name(cells.values[0])} {cells.target:.5g}")
             axes.grid(axis="y", visible=False)
-        offset = 0, 1 + 0.25 / (0.77 * height)  # above the titles
-        panels[0].legend(loc="lower left", bbox_to_anchor=offset, ncols=7, handlelength=1.0)
+
+        above_titles = (0, 1 + 0.25 / (0.77 * height))
+        panels[0].legend(loc="lower left", bbox_to_anchor=above_titles, ncols=7, handlelength=1.0)
     return figure
 
 
 def _shares(cells: Cells, row: Sequence[str], column: str) -> Sequence[float]:
     """The fraction of a round that each part takes; all of it is "other" if none was measured."""
-    labels = dict(zip(cells.rows, row, strict=True)) | {cells.across or "": column}
-    parts = mean_parts(cells.results.runs[tuple(labels[x] for x in cells.results.study.axes)])
-    return [x / sum(parts) for x in parts] or [float(part == "other") for part in ROUND_PARTS]
+    labels = dict(zip(cells.rows, row, strict=True))
+    if cells.across is not None:
+        labels[cells.across] = column
+    variant = tuple(labels[axis] for axis in cells.results.study.axes)
+
+    seconds = mean_parts(cells.results.runs[variant])
+    if not seconds:
+        return [1.0 if part == "other" else 0.0 for part in ROUND_PARTS]
+    return [part_seconds / sum(seconds) for part_seconds in seconds]
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
@@ -34,99 +34,125 @@ _TABLE_FIGURES = {
 _SUCCESS = "attack_success_rate"
 
 
+class _PlannedFigure(NamedTuple):
+    """A figure that is drawn only when it is needed."""
+
+    caption: str
+    draw: Callable[[], StyledFigure]
+
+
 class Report:
     """The report of a study; `command` is the command line that reproduces it."""
 
     def __init__(self, results: StudyResults, command: str = "") -> None:
         require_free_axis_names(results.study.axes, results.metrics)
         self.results = results
-        self._command = command
         self.claims = judge(results)
-        self._held = f"{sum(x.holds for x in self.claims)} of {len(self.claims)} claims hold."
+        self._command = command
         self._choices = None if results.tuning is None else Choices(results.tuning)
-        # The cells of each table, and the name of its figure (empty if it has none).
-        self._tables: dict[Cells, str] = {}
-        for number, options in enumerate(_with_success_rates(results), 1):
-            cells = Cells(results, options)
-            suffix = "" if number == 1 else f"-{number}"
-            name = _figure_name(cells)
-            self._tables[cells] = name and name + suffix
-        axes = list(results.study.axes)
+
+        self._tables = [Cells(results, options) for options in _with_success_rates(results)]
+        self._figure_names: dict[Cells, str] = {}  # only for the tables that have a figure
+        for number, cells in enumerate(self._tables, start=1):
+            kind = _figure_kind(cells)
+            if kind is not None:
+                self._figure_names[cells] = kind if number == 1 else f"{kind}-{number}"
+
         # The axis whose labels each get a row of panels in the curve plots.
-        self._panels = next(iter(self._tables)).across or (axes[0] if len(axes) > 1 else None)
+        self._panel_axis = self._tables[0].across
+        axes = list(results.study.axes)
+        if self._panel_axis is None and len(axes) > 1:
+            self._panel_axis = axes[0]
 
     def write(self, out: Path) -> None:
+        """Write the tables, the raw results, the figures and the page to a directory."""
         study = self.results.study
         markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
         write_file(out / "table.md", "\n\n".join(markdown) + "\n")
         write_file(out / "table.tex", self.latex())
         write_file(out / "table.csv", to_csv(self.cell_rows()))
+
         write_file(out / "results.csv", to_csv(self.run_rows()))
         write_file(out / "results.json", json.dumps(self.to_json()) + "\n")
         if self.results.tuning is not None:
             write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
         if self.results.trials:
             write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
+
         for name in self.figures:
             figure = self.figure(name)
-            for suffix in (".png", ".pdf") if study.pdf else (".png",):
-                figure.write(out / f"{name}{suffix}")
+            figure.write(out / f"{name}.png")
+            if study.pdf:
+                figure.write(out / f"{name}.pdf")
         write_file(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:
-        return "\n".join(map(tables.to_latex, self._tables))
+        """All tables in LaTeX; they require the booktabs package."""
+        return "\n".join(tables.to_latex(cells) for cells in self._tables)
 
     def cell_rows(self) -> Iterator[dict[str, Any]]:
-        return (row for cells in self._tables for row in tables.cell_rows(cells))
+        """The rows of table.csv, one per cell."""
+        for cells in self._tables:
+            yield from tables.cell_rows(cells)
 
     def run_rows(self) -> Iterator[dict[str, Any]]:
+        """The rows of results.csv, one per run."""
         return tables.results_rows(self.results)
 
     def figure(self, name: str) -> StyledFigure:
+        """Draw one of `figures`, with its heading; raises ConfigError for an unknown name."""
         if name not in self.figures:
             raise unknown("figure", name, self.figures)
+
         study = self.results.study
-        (caption, draw) = self.figures[name]
-        figure = draw()
-        figure.add_heading(study.title or study.name, f"{caption}\n{tables.conditions(study)}.")
+        planned = self.figures[name]
+        figure = planned.draw()
+        subtitle = f"{planned.caption}\n{tables.conditions(study)}."
+        figure.add_heading(study.title or study.name, subtitle)
         return figure
 
     @cached_property
-    def figures(self) -> dict[str, tuple[str, Callable[[], StyledFigure]]]:
+    def figures(self) -> dict[str, _PlannedFigure]:
         """The caption of each figure and the function that draws it, by the stem of its file."""
-        figures: dict[str, tuple[str, Callable[[], StyledFigure]]] = {}
         results = self.results
-        count = len(self.results.study.seeds)
-        for cells, name in self._tables.items():
-            if name:
-                draw, legend = _TABLE_FIGURES[name.partition("-")[0]]
-                text = tables.measured(cells, with_error=draw is plots.draw_points)
-                figures[name] = f"{text} {legend}", partial(draw, cells)
-        mean = f": mean over {count} seeds" if count > 1 else ", for a single seed"
+        figures = {}
+        for cells, name in self._figure_names.items():
+            kind, _, _ = name.partition("-")
+            draw, legend = _TABLE_FIGURES[kind]
+            description = tables.measured(cells, with_error=kind == "points")
+            figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells))
+
+        seeds = len(results.study.seeds)
+        over_seeds = f": mean over {seeds} seeds" if seeds > 1 else ", for a single seed"
         for index, metric in enumerate(self._curves()):
-            name = tables.value_name(metric).capitalize()
-            text = f"{name} during training{mean}." + " Bands: minimum to maximum." * (count > 1)
-            curves = partial(plots.draw_curves, results, metric, self._panels)
-            figures[f"curves-{metric}" if index else "curves"] = text, curves
+            name = "curves" if index == 0 else f"curves-{metric}"
+            caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
+            if seeds > 1:
+                caption += " Bands: minimum to maximum."
+            draw_curves = partial(plots.draw_curves, results, metric, self._panel_axis)
+            figures[name] = _PlannedFigure(caption, draw_curves)
+
         if results.study.engine == "processes" and results.finished:
-            text = f"Bytes per round and device, by layer{mean}."
-            figures["bytes"] = text, partial(plots.draw_traffic, results)
+            caption = f"Bytes per round and device, by layer{over_seeds}."
+            figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
         if results.study.histogram and results.finished:
-            text = "Training samples of each device, by class."
-            figures["classes"] = text, lambda: draw_histograms(_classes(results))
+            caption = "Training samples of each device, by class."
+            figures["classes"] = _PlannedFigure(caption, lambda: draw_histograms(_classes(results)))
         return figures
 
     def to_json(self, curves: bool = True) -> dict[str, Any]:
         """The contents of results.json; without `curves`, only the last evaluation of each run."""
         study = self.results.study
         choices = {} if self._choices is None else self._choices.methods
+        chosen = {", ".join(variant): label for variant, (label, _) in study.chosen.items()}
+        at_end = [", ".join(method) for method, choice in choices.items() if choice.is_at_end]
         return {
             "name": study.name,
             "title": study.title,
             "seeds": list(study.seeds),
             "experiment": dict(study.experiment),
-            "chosen": {", ".join(to): label for to, (label, _) in study.chosen.items()},
-            "chosen_at_end": [", ".join(to) for to, choice in choices.items() if choice.is_at_end],
+            "chosen": chosen,
+            "chosen_at_end": at_end,
             "claims": [claim.to_json() for claim in self.claims],
             "runs": [
                 {"labels": labels, "seed": seed, **to_json(run, curves)}
@@ -136,52 +162,98 @@ class Report:
         }
 
     def page(self, level: int = 1) -> str:
+        """The report in Markdown, with a heading of the given level."""
         study = self.results.study
         blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
-        if self.claims:
-            blocks += [self._held, tables.claims_table(self.claims).to_markdown()]
-        reasons = [f"- *{x.text}*: {' '.join(x.reasons)}" for x in self.claims if x.reasons]
-        if reasons:
-            blocks += ["Why some claims do not hold:", "\n".join(reasons)]
-        for cells, figure in self._tables.items():
-            blocks.append(cells.options.title and _bold(cells.options.title))
-            if cells.options.form != "heat map":
-                blocks.append(tables.study_table(cells, _bold).to_markdown())
-            blocks.append(figure and self._image(figure))
-            blocks.append(tables.caption(cells))
+        blocks += self._claim_blocks()
+        for cells in self._tables:
+            blocks += self._table_blocks(cells)
         for table, caption in self._extra_tables(_bold):
             blocks += [table.to_markdown(), caption]
-        blocks += [self._image(name) for name in self.figures if name not in self._tables.values()]
-        if failures := list(self.failures()):
+
+        shown_with_tables = self._figure_names.values()
+        blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
+
+        failures = list(self.failures())
+        if failures:
             blocks += ["Failed runs:", "\n".join(failures)]
-        versions = self.results.versions.items()  # "build" includes the numpy version
-        used = ", ".join(f"{name} {x}" for name, x in versions if name != "numpy")
-        origin = f"`{self._command}`: " if self._command else ""
-        count = len(self.results.runs) * len(study.seeds)
-        blocks.append(f"{origin}{count} runs; {used or 'versions unknown'}.\n")
-        return "\n\n".join(filter(None, blocks))
+        blocks.append(self._footer())
+        return "\n\n".join(block for block in blocks if block)
 
     def print(self, out: Path) -> None:
+        """Print the tables, failures and claims, and name the output directory."""
         console = Console(highlight=False, markup=False)
         shown = [
             (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
             for cells in self._tables
             if cells.options.form != "heat map"
         ]
-        for table, caption in (*shown, *self._extra_tables(str)):
+        shown += self._extra_tables(emphasize=str)
+        for table, caption in shown:
             table.print(console)
             console.print(f"\n{caption}\n", style="dim")
-        if failures := list(self.failures()):
+
+        failures = list(self.failures())
+        if failures:
             console.print("Failed runs:", *failures, "", sep="\n")
+
         for claim in self.claims:
-            console.print(f"{'holds' if claim.holds else 'FAILS'}  {claim.text}")
-            for text in () if claim.holds else (claim.measured, *claim.reasons):
-                console.print(f"       {text}")
+            if claim.holds:
+                console.print(f"holds  {claim.text}")
+            else:
+                console.print(f"FAILS  {claim.text}")
+                for text in (claim.measured, *claim.reasons):
+                    console.print(f"       {text}")
         if self.claims:
-            print(f"{self._held}\n")
+            print(f"{self._claims_summary()}\n")
         print(f"results in {out}")
 
+    def failures(self) -> Iterator[str]:
+        """One line per failure message, with the affected variants and seeds."""
+        failed: dict[str, dict[str, list[str]]] = {}  # the seeds, by message and variant
+        for labels, seed, run in self.results.all_runs():
+            if run.failure is not None:
+                variants = failed.setdefault(run.failure, {})
+                variants.setdefault(", ".join(labels.values()), []).append(str(seed))
+
+        for message, variants in failed.items():
+            runs = [f"{name} (seed {', '.join(seeds)})".strip() for name, seeds in variants.items()]
+            yield f"- {'; '.join(runs)}: {message}"
+
+    def _claims_summary(self) -> str:
+        holding = [claim for claim in self.claims if claim.holds]
+        return f"{len(holding)} of {len(self.claims)} claims hold."
+
+    def _claim_blocks(self) -> Iterator[str]:
+        if self.claims:
+            yield self._claims_summary()
+            yield tables.claims_table(self.claims).to_markdown()
+
+        explained = [claim for claim in self.claims if claim.reasons]
+        if explained:
+            yield "Why some claims do not hold:"
+            yield "\n".join(f"- *{claim.text}*: {' '.join(claim.reasons)}" for claim in explained)
+
+    def _table_blocks(self, cells: Cells) -> Iterator[str]:
+        if cells.options.title:
+            yield _bold(cells.options.title)
+        if cells.options.form != "heat map":
+            yield tables.study_table(cells, _bold).to_markdown()
+        if cells in self._figure_names:
+            yield self._image(self._figure_names[cells])
+        yield tables.caption(cells)
+
+    def _footer(self) -> str:
+        """The command, the number of runs and the library versions."""
+        versions = dict(self.results.versions)
+        versions.pop("numpy", None)  # "build" includes the numpy version
+        libraries = ", ".join(f"{name} {version}" for name, version in versions.items())
+        origin = f"`{self._command}`: " if self._command else ""
+        count = len(self.results.runs) * len(self.results.study.seeds)
+        return f"{origin}{count} runs; {libraries or 'versions unknown'}.\n"
+
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
+        """The tables, with captions, about tuning, the search, round times and traffic."""
         if self._choices is not None:
             yield tables.tuning_table(self._choices, emphasize)
         if self.results.trials:
@@ -191,56 +263,62 @@ class Report:
         if self.results.study.engine == "processes":
             yield tables.traffic_table(self.results)
 
-    def failures(self) -> Iterator[str]:
-        """One line per failure message, with the affected variants and seeds."""
-        reasons: dict[str, dict[str, list[str]]] = {}
-        for labels, seed, run in self.results.all_runs():
-            if run.failure is not None:
-                variants = reasons.setdefault(run.failure, {})
-                variants.setdefault(", ".join(labels.values()), []).append(str(seed))
-        for reason, variants in reasons.items():
-            failed = [f"{name} (seed {', '.join(own)})".strip() for name, own in variants.items()]
-            yield f"- {'; '.join(failed)}: {reason}"
-
     def _image(self, name: str) -> str:
-        alternative = self.figures[name][0].partition(":")[0].partition(". ")[0].rstrip(".")
-        return f"![{alternative}]({name}.png)"
+        """The Markdown for a figure; the start of its caption is the alternative text."""
+        before_colon, _, _ = self.figures[name].caption.partition(":")
+        first_sentence, _, _ = before_colon.partition(". ")
+        return f"![{first_sentence.rstrip('.')}]({name}.png)"
 
     def _curves(self) -> Iterable[str]:
         """The metric of each curve plot; empty if there would be too many curves."""
+        study = self.results.study
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
-        panels = 1 if self._panels is None else len(self.results.study.axes[self._panels])
+        panels = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
         if len(self.results.runs) > plots.MAX_CURVES * panels:
             return ()
-        shown = [value for cells in self._tables for value in cells.values]
+
         known = self.results.metrics
-        for metric in self.results.study.curves if known else ():
-            require_known("curves", metric, known)
-        metrics = dict.fromkeys(self.results.study.curves or shown)
-        return [metric for metric in metrics if metric in known] or [self.results.default_metric]
+        if known:
+            for metric in study.curves:
+                require_known("curves", metric, known)
+
+        in_tables = [value for cells in self._tables for value in cells.values]
+        wanted = dict.fromkeys(study.curves or in_tables)
+        metrics = [metric for metric in wanted if metric in known]
+        return metrics or [self.results.default_metric]
 
 
-def _figure_name(cells: Cells) -> str:
-    """The key of a table's figure in `_TABLE_FIGURES`; empty if it has none."""
+def _figure_kind(cells: Cells) -> str | None:
+    """The key of a table's figure in `_TABLE_FIGURES`; None if it has no figure."""
     options = cells.options
-    is_timed = any(run.round_seconds for run in cells.results.finished)
+    has_round_times = any(run.round_seconds for run in cells.results.finished)
     is_plain = not (options.form or options.worst or options.mean) and len(cells.values) == 1
-    if is_timed and is_plain and cells.at == "seconds" and cells.target is not None:
+    shows_time_to_target = cells.at == "seconds" and cells.target is not None
+    if has_round_times and is_plain and shows_time_to_target:
         return "time"
-    is_grid = cells.across is not None and bool(cells.rows) and options.form != "table"
-    return "points" if options.form == "points" else "heatmap" if is_grid else ""
+    if options.form == "points":
+        return "points"
+
+    is_grid = cells.across is not None and bool(cells.rows)
+    if is_grid and options.form != "table":
+        return "heatmap"
+    return None
 
 
 def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
     """The study's tables; the accuracy hides a backdoor, so a default table gets a companion."""
-    measured = [_SUCCESS in run.metrics for run in results.finished]
-    if any(_SUCCESS in str(table.value) for table in results.study.tables):
-        measured = []
+    has_rate = [_SUCCESS in run.metrics for run in results.finished]
+    is_already_shown = any(_SUCCESS in str(table.value) for table in results.study.tables)
+    needs_companion = any(has_rate) and not is_already_shown
+
     for table in results.study.tables:
         yield table
-        is_complete = all(measured) or not (table.worst or table.mean)
-        if table.value is None and table.target is None and any(measured) and is_complete:
+
+        is_default = table.value is None and table.target is None
+        # The worst or mean rate is undefined unless all variants have one.
+        is_defined = all(has_rate) or not (table.worst or table.mean)
+        if needs_companion and is_default and is_defined:
             title = "Attack success rate (lower is better)"
             yield replace(table, value=_SUCCESS, title=title, best=None)
 
@@ -248,14 +326,31 @@ def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
 def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
     """The class counts for the first seed, by the labels of the axes that change [problem]."""
     study = results.study
+    seed = study.seeds[0]
+    problem_axes = []
+    for axis, labels in study.axes.items():
+        if any("problem" in overrides for overrides in labels.values()):
+            problem_axes.append(axis)
+
     panels = {}
-    axes = [axis for axis, of in study.axes.items() if any("problem" in x for x in of.values())]
     for variant in study.variants():
-        title = ", ".join([*(variant.labels[axis] for axis in axes), f"seed {study.seeds[0]}"])
-        if title not in panels and results.runs[tuple(variant.labels.values())][0].has_begun:
-            tables, data = study.run_of(variant, study.seeds[0])
-            prepared = RunJob("", title, tables, study.directory, study.engine, data=data).prepare()
-            panels[title] = count_classes(prepared.experiment, prepared.all_data)
+        problem_labels = [variant.labels[axis] for axis in problem_axes]
+        title = ", ".join([*problem_labels, f"seed {seed}"])
+        first_run = results.runs[tuple(variant.labels.values())][0]
+        if title in panels or not first_run.has_begun:
+            continue
+
+        experiment, data = study.run_of(variant, seed)
+        job = RunJob(
+            key="",
+            name=title,
+            tables=experiment,
+            directory=study.directory,
+            engine=study.engine,
+            data=data,
+        )
+        prepared = job.prepare()
+        panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels
 
 

@@ -14,7 +14,7 @@ from comlad.runs import readable_bytes
 from comlad_lab.figures import LAYERS, ROUND_PARTS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
-from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, leaves
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
@@ -29,6 +29,7 @@ _PARTS_CAPTION = (
     "rest of the round, such as waiting for other devices."
 )
 
+# The settings that the heading of a figure states, and their wording.
 _CONDITIONS = {
     "problem.kind": "Problem {}",
     "problem.model": "model {}",
@@ -39,72 +40,123 @@ _CONDITIONS = {
     "attack.kind": "attack {}",
 }
 
+# The last word of a name such as "GREEK SMALL LETTER ALPHA" is also the LaTeX command.
+_GREEK_NAMES = {
+    letter: unicodedata.name(letter).split()[-1].lower() for letter in "αβγδεζηθκμνξπρστφχψω"
+}
+_GREEK_NAMES["λ"] = "lambda"  # Unicode spells it "lamda"
+
 # Braces and backslashes are not escaped, because `to_latex` inserts commands first.
 _LATEX = str.maketrans(
     {character: f"\\{character}" for character in "%&#_$"}
     | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
     | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
-    | {x: f"$\\{unicodedata.name(x).split()[-1].lower()}$" for x in "αβγδεζηθκμνξπρστφχψω"}
-    | {"λ": r"$\lambda$"}  # Unicode spells it "lamda"
+    | {letter: f"$\\{name}$" for letter, name in _GREEK_NAMES.items()}
 )
 
 
 def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
     """Format the cells as a table; `emphasize` marks the best ones."""
-    columns = [column if cells.across else value_name(column) for column in cells.columns]
-    if cells.at == "seconds" and cells.target is not None and not cells.across:
-        columns[0] = f"{cells.results.seconds_name} to {columns[0]}"
+    if cells.across:
+        headings = list(cells.columns)
+    else:
+        headings = [value_name(column) for column in cells.columns]
+        if cells.at == "seconds" and cells.target is not None:
+            headings[0] = f"{cells.results.seconds_name} to {headings[0]}"
     formats = {column: cells.format(column) for column in cells.columns}
 
-    def text(column: str, cell: Cell) -> str:
-        number = "failed" if cell.failure else formats[column](cell.mean, cells.error(cell))
-        marked = (emphasize(number) if cell.is_best else number) + " †" * cell.is_within_noise
-        return f"{marked} ({cell.worst})" if cell.worst else marked
+    def cell_text(column: str, cell: Cell) -> str:
+        text = "failed" if cell.failure else formats[column](cell.mean, cells.error(cell))
+        if cell.is_best:
+            text = emphasize(text)
+        if cell.is_within_noise:
+            text += " †"
+        if cell.worst:
+            text += f" ({cell.worst})"
+        return text
 
-    lines = [[*labels, *map(text, row, row.values())] for labels, row in cells.table.items()]
-    return Table([*cells.rows, *columns], lines, text_columns=max(len(cells.rows), 1))
+    rows = []
+    for labels, row in cells.table.items():
+        texts = [cell_text(column, cell) for column, cell in row.items()]
+        rows.append([*labels, *texts])
+    return Table([*cells.rows, *headings], rows, text_columns=max(len(cells.rows), 1))
 
 
 def value_name(value: str) -> str:
-    return (value.rpartition(":")[2] if is_reference(value) else value).replace("_", " ")
+    """The name of a metric or of a "FILE.py:FUNCTION", with spaces instead of underscores."""
+    if is_reference(value):
+        _, _, value = value.rpartition(":")
+    return value.replace("_", " ")
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
+    """The sentence that says what the numbers in a table are."""
     options = cells.options
-    count = len(cells.results.study.seeds)
-    text = _quantity(cells, cells.values) + _over([options.mean], [options.worst])
-    error = f" ± {options.error}" * with_error
-    return text + (f": mean{error} over {count} seeds." if count > 1 else ", for a single seed.")
+    mean_axes = [options.mean] if options.mean else []
+    worst_axes = [options.worst] if options.worst else []
+    text = _quantity(cells, cells.values) + _reductions(mean_axes, worst_axes)
+
+    seeds = len(cells.results.study.seeds)
+    if seeds == 1:
+        return f"{text}, for a single seed."
+    statistic = f"mean ± {options.error}" if with_error else "mean"
+    return f"{text}: {statistic} over {seeds} seeds."
 
 
 def conditions(study: Study) -> str:
     """The problem, devices and attack of a study, except settings with more than two values."""
-    found: dict[str, dict[str, None]] = {key: {} for key in _CONDITIONS}
+    distinct: dict[str, list[str]] = {key: [] for key in _CONDITIONS}
     for variant in study.variants():
-        keys = dict(leaves(variant.tables))
-        problem: Any = PROBLEMS.builtin.get(keys.get("problem.kind", ""))
-        keys = {f"problem.{x.name}": x.default for x in (fields(problem) if problem else ())} | keys
-        if (data := str(keys.get("problem.data"))) == "devices" or DEVICE_ID in data:
-            keys |= {"problem.data": "on the devices", "problem.split": None}
-        if problem is None:  # a custom problem may split its data differently
-            keys["problem.split"] = None
-        if ids := [key for key in keys if key.startswith("devices.byzantine.")]:
-            keys["devices.byzantine"] = len(ids)
-        if not keys.setdefault("devices.byzantine", 0):
-            keys["attack.kind"] = None
-        for key in (key for key in _CONDITIONS if isinstance(keys.get(key), str | int | float)):
-            found[key][Path(str(keys[key])).name.rpartition(":")[2]] = None
-    shown = {key: " or ".join(values) for key, values in found.items() if 0 < len(values) < 3}
-    return ", ".join(_CONDITIONS[key].format(values) for key, values in shown.items())
+        settings = _described_settings(variant.tables)
+        for key, values in distinct.items():
+            setting = settings.get(key)
+            if isinstance(setting, str | int | float):
+                # Shorten a path to its file name, and "FILE.py:NAME" to NAME.
+                _, _, name = Path(str(setting)).name.rpartition(":")
+                if name not in values:
+                    values.append(name)
+
+    phrases = [
+        _CONDITIONS[key].format(" or ".join(values))
+        for key, values in distinct.items()
+        if 1 <= len(values) <= 2
+    ]
+    return ", ".join(phrases)
+
+
+def _described_settings(tables: Tables) -> dict[str, Any]:
+    """An experiment's settings by dotted key, as a caption states them; None if not applicable."""
+    settings = dict(leaves(tables))
+    problem: Any = PROBLEMS.builtin.get(settings.get("problem.kind", ""))
+    if problem is None:  # a custom problem may split its data differently
+        settings["problem.split"] = None
+    else:
+        for field in fields(problem):
+            settings.setdefault(f"problem.{field.name}", field.default)
+
+    data = str(settings.get("problem.data"))
+    if data == "devices" or DEVICE_ID in data:
+        settings["problem.data"] = "on the devices"
+        settings["problem.split"] = None
+
+    listed_attackers = [key for key in settings if key.startswith("devices.byzantine.")]
+    if listed_attackers:
+        settings["devices.byzantine"] = len(listed_attackers)
+    settings.setdefault("devices.byzantine", 0)
+    if not settings["devices.byzantine"]:
+        settings["attack.kind"] = None
+    return settings
 
 
 def caption(cells: Cells, mark: str = "Bold") -> str:
+    """The caption of a table; `mark` names the way in which the best cells are marked."""
     text = measured(cells)
     is_comparison = len(cells.table) > 1
     if is_comparison:
         text += f" {mark}: best in its column."
     if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
+
     if cells.options.target == "common":
         text += " The target is the best value that every run reaches in some round."
     if "payload_bits_bound" in cells.values:
@@ -113,23 +165,28 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
         text += " Seconds are simulated."
+
+    # 48 bits per parameter is halfway between float32 and float64.
     sends_float64 = any(run.totals["payload_bits"] > 48 for run in cells.results.finished)
-    if sends_float64 and (cells.at == "bytes" or "uplink_bytes" in cells.values):
+    shows_bytes = cells.at == "bytes" or "uplink_bytes" in cells.values
+    if sends_float64 and shows_bytes:
         text += " Dense float64 vectors are twice as large as float32, the usual baseline."
     return text
 
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
-    rows: dict[tuple[str, ...], dict[str, str]] = {}
+    """The table of the attacks that `[search]` chose for each method, and its caption."""
+    winners: dict[tuple[str, ...], dict[str, str]] = {}  # by method and label
     for trial in results.trials:
         for label in trial.chosen_as:
             found_nothing = label == SEARCHED and trial.is_default
             text = "nothing stronger found" if found_nothing else str(trial)
-            rows.setdefault(tuple(trial.method.values()), {})[label] = text
+            winners.setdefault(tuple(trial.method.values()), {})[label] = text
+
     columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
-    lines = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in rows.items()]
+    rows = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in winners.items()]
     tried = f"The strongest of {len(results.trials):,} attacks tried on separate seeds"
-    return Table(columns, lines, len(columns)), f"{tried}; see search.csv."
+    return Table(columns, rows, text_columns=len(columns)), f"{tried}; see search.csv."
 
 
 def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
@@ -146,112 +203,182 @@ def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
 
 
 def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
-    scores = [(x, math.nan) for choice in choices.methods.values() for x in choice.scores.values()]
-    number = choices.cells.format(choices.cells.columns[0], scores)
+    """The table of each method's score for each tuned label, and its caption."""
+    scores_without_errors = []
+    for choice in choices.methods.values():
+        scores_without_errors += [(score, math.nan) for score in choice.scores.values()]
+    number_format = choices.cells.format(choices.cells.columns[0], scores_without_errors)
+
     rows = []
     for method, choice in choices.methods.items():
-        cells = {label: number(score) for label, score in choice.scores.items()}
-        cells[choice.label] = emphasize(cells[choice.label])
-        chosen = choice.label + " (end of the grid)" * choice.is_at_end
-        rows.append([*method, chosen, *cells.values()])
+        texts = {label: number_format(score) for label, score in choice.scores.items()}
+        texts[choice.label] = emphasize(texts[choice.label])
+        chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
+        rows.append([*method, chosen, *texts.values()])
+
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
-    table = Table(columns, rows, text_columns=len(choices.axes) + 1)
-    value = _quantity(choices.cells, choices.cells.values[:1]) + _over(choices.mean, choices.worst)
+    return Table(columns, rows, text_columns=len(choices.axes) + 1), _tuning_caption(choices)
+
+
+def _tuning_caption(choices: Choices) -> str:
+    cells = choices.cells
+    objective = _quantity(cells, cells.values[:1]) + _reductions(choices.mean, choices.worst)
     seeds = ", ".join(map(str, choices.grid.study.seeds))
-    text = f"Tuning of {choices.axis}. {value}: mean over seeds {seeds}."
-    is_largest = choices.cells.largest_is_best(choices.cells.columns[0])
-    text += f" The {'largest' if is_largest else 'smallest'} value is chosen."
-    if ends := sum(choice.is_at_end for choice in choices.methods.values()):
-        text += f" {ends} of {len(choices.methods)} choices are at the end of the grid,"
+    best = "largest" if cells.largest_is_best(cells.columns[0]) else "smallest"
+    text = f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}."
+    text += f" The {best} value is chosen."
+
+    at_end = [choice for choice in choices.methods.values() if choice.is_at_end]
+    if at_end:
+        text += f" {len(at_end)} of {len(choices.methods)} choices are at the end of the grid,"
         text += " so a wider grid may give better results."
-    return table, text
+    return text
 
 
-def _over(mean: Sequence[str | None], worst: Sequence[str | None]) -> str:
-    parts = (", mean over ", mean), (", for the worst ", worst)
-    return "".join(text + " and ".join(filter(None, axes)) for text, axes in parts if any(axes))
+def _reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
+    """A phrase such as ", mean over data, for the worst attack"; empty without such axes."""
+    text = ""
+    if mean_axes:
+        text += f", mean over {' and '.join(mean_axes)}"
+    if worst_axes:
+        text += f", for the worst {' and '.join(worst_axes)}"
+    return text
 
 
 def _quantity(cells: Cells, values: Sequence[str]) -> str:
     """Describe the values of a table and the point in a run at which they are measured."""
-    options = cells.options
-    *first, last = (_meaning(x) + (" in %" if cells.is_percent(x) else "") for x in values)
-    value = f"{', '.join(first)} and {last}" if first else last
-    if value[:1].isascii():  # ε and its capital are different symbols
-        value = value[:1].upper() + value[1:]
     if cells.target is not None:
-        units = {"bytes": "Uplink bytes", "traffic": "Bytes of all devices in both directions"}
-        units["seconds"] = cells.results.seconds_name.capitalize()
-        unit = units.get(cells.at, cells.at.capitalize())
-        target = f"{cells.target:.6g}"
-        if (label := options.relative_to) is not None:
-            sign = "−" if cells.target < 0 else "+"
-            target = f'the final value of "{label}" {sign} {abs(cells.target):.6g}'
-        value = f"{unit} until the {value_name(cells.values[0])} reaches {target}"
-    elif options.last:
-        value += f", mean over the last {options.last:.0%} of the rounds"
-    elif not all(map(is_reference, values)):
-        amount = {
-            "rounds": f"{cells.limit:.0f} rounds",
-            "bytes": f"{readable_bytes(cells.limit)} of uplink traffic",
-            "traffic": f"{readable_bytes(cells.limit)} of traffic in both directions",
-            "seconds": f"{cells.limit:.3g} {cells.results.seconds_name}",
-        }
-        value += f" after {amount[cells.at]}"
-    return value
+        return _cost_of_target(cells, cells.target)
+
+    names = []
+    for value in values:
+        unit = " in %" if cells.is_percent(value) else ""
+        names.append(_meaning(value) + unit)
+    text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
+    if text[:1].isascii():  # ε and its capital are different symbols
+        text = text[:1].upper() + text[1:]
+
+    if cells.options.last:
+        return f"{text}, mean over the last {cells.options.last:.0%} of the rounds"
+    if all(is_reference(value) for value in values):  # functions see the whole run
+        return text
+
+    amounts = {
+        "rounds": f"{cells.limit:.0f} rounds",
+        "bytes": f"{readable_bytes(cells.limit)} of uplink traffic",
+        "traffic": f"{readable_bytes(cells.limit)} of traffic in both directions",
+        "seconds": f"{cells.limit:.3g} {cells.results.seconds_name}",
+    }
+    return f"{text} after {amounts[cells.at]}"
+
+
+def _cost_of_target(cells: Cells, target: float) -> str:
+    """A phrase such as "Rounds until the accuracy reaches 0.9"."""
+    units = {
+        "rounds": "Rounds",
+        "bytes": "Uplink bytes",
+        "traffic": "Bytes of all devices in both directions",
+        "seconds": cells.results.seconds_name.capitalize(),
+    }
+    baseline = cells.options.relative_to
+    if baseline is None:
+        goal = f"{target:.6g}"
+    else:
+        sign = "−" if target < 0 else "+"
+        goal = f'the final value of "{baseline}" {sign} {abs(target):.6g}'
+    return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches {goal}"
 
 
 def _meaning(value: str) -> str:
     """The first line of a function's docstring, or the name of a metric."""
-    text = (loaded_function(value).__doc__ or "") if is_reference(value) else ""
-    line = text.strip().partition("\n")[0].rstrip(".") or value_name(value)
-    return line[0].lower() + line[1:] if line.startswith(("The ", "A ", "An ")) else line
+    line = ""
+    if is_reference(value):
+        docstring = loaded_function(value).__doc__ or ""
+        line, _, _ = docstring.strip().partition("\n")
+
+    meaning = line.rstrip(".") or value_name(value)
+    if meaning.startswith(("The ", "A ", "An ")):  # it may stand in the middle of a sentence
+        return meaning[0].lower() + meaning[1:]
+    return meaning
 
 
 def to_latex(cells: Cells) -> str:
     """The table in LaTeX; requires the booktabs package."""
-    table = study_table(cells, lambda text: f"\\textbf{{{text}}}")
-    align = "l" * table.text_columns + "r" * (len(table.columns) - table.text_columns)
-    head, *body = (
-        " & ".join(cell.translate(_LATEX) for cell in row) + r" \\"
-        for row in (table.columns, *table.rows)
-    )
-    rows = [r"\toprule", head, r"\midrule", *body, r"\bottomrule"]
-    return "\n".join([rf"\begin{{tabular}}{{{align}}}", *rows, r"\end{tabular}", ""])
+
+    def latex_row(texts: Sequence[str]) -> str:
+        return " & ".join(text.translate(_LATEX) for text in texts) + r" \\"
+
+    table = study_table(cells, emphasize=lambda text: r"\textbf{" + text + "}")
+    number_columns = len(table.columns) - table.text_columns
+    alignment = "l" * table.text_columns + "r" * number_columns
+    lines = [
+        r"\begin{tabular}{" + alignment + "}",
+        r"\toprule",
+        latex_row(table.columns),
+        r"\midrule",
+        *(latex_row(row) for row in table.rows),
+        r"\bottomrule",
+        r"\end{tabular}",
+    ]
+    return "\n".join(lines) + "\n"
 
 
 def traffic_table(results: StudyResults) -> tuple[Table, str]:
-    rows = []
-    layers = [x for x in LAYERS if any(x in run.bytes["up"] for run in results.finished)]
+    """The table of each variant's bytes by direction and protocol layer, and its caption."""
+    counted = {layer for run in results.finished for layer in run.bytes["up"]}
+    layers = [layer for layer in LAYERS if layer in counted]
     overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
+    keys = [*layers, *overhead]
+
+    rows = []
     for labels, runs in results.runs.items():
-        own = [run for run in runs if run.failure is None]
-        for way in ("up", "down") if own else ():
-            cells = [_mean_bytes(own, way, key) for key in (*layers, *overhead)]
-            rows.append([*(labels if way == "up" else [""] * len(labels)), way, *cells])
+        finished = [run for run in runs if run.failure is None]
+        if finished:
+            up = [_mean_bytes(finished, "up", key) for key in keys]
+            down = [_mean_bytes(finished, "down", key) for key in keys]
+            no_labels = [""] * len(labels)
+            rows.append([*labels, "up", *up])
+            rows.append([*no_labels, "down", *down])
+
     axes = list(results.study.axes)
     table = Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
     return table, "Bytes per round and device."
 
 
-def _mean_bytes(runs: Sequence[RunResult], way: str, key: str) -> str:
-    count = fmean(x.per_round({**x.bytes[way], **x.overhead.get(way, {})}.get(key)) for x in runs)
+def _mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
+    """Format the mean bytes per round and device, for a layer or a kind of overhead."""
+    per_round = []
+    for run in runs:
+        totals = {**run.bytes[direction], **run.overhead.get(direction, {})}
+        per_round.append(run.per_round(totals.get(key)))
+
+    count = fmean(per_round)
     if math.isnan(count):
         return "–"
     return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
 
 
 def parts_table(results: StudyResults) -> tuple[Table, str]:
+    """The table of the milliseconds that each part of a round takes, and its caption."""
     rows = []
+    distorted = []
     for labels, runs in results.runs.items():
-        if parts := mean_parts(runs):
+        parts = mean_parts(runs)
+        if parts:
             total = fmean(run.seconds[-1] / run.rounds[-1] for run in runs)
-            rows.append([*labels, *(f"{1000 * x:,.0f}" for x in (total, *parts))])
-    late = [", ".join(x) for x, runs in results.runs.items() if any(r.is_distorted for r in runs)]
-    note = f" The emulator fell behind, so these times may be too long: {'; '.join(late)}."
+            milliseconds = [f"{1000 * seconds:,.0f}" for seconds in (total, *parts)]
+            rows.append([*labels, *milliseconds])
+        if any(run.is_distorted for run in runs):
+            distorted.append(", ".join(labels))
+
+    text = _PARTS_CAPTION
+    if distorted:
+        text += (
+            f" The emulator fell behind, so these times may be too long: {'; '.join(distorted)}."
+        )
+
     axes = list(results.study.axes)
-    table = Table([*axes, "round", *ROUND_PARTS], rows, text_columns=len(axes))
-    return table, _PARTS_CAPTION + note * bool(late)
+    return Table([*axes, "round", *ROUND_PARTS], rows, text_columns=len(axes)), text
 
 
 def mean_parts(runs: Sequence[RunResult]) -> list[float]:
@@ -262,13 +389,17 @@ def mean_parts(runs: Sequence[RunResult]) -> list[float]:
 
 
 def claims_table(claims: Sequence[Claim]) -> Table:
-    earlier = list(claims[0].earlier)
+    """One row per claim, with a column for each earlier round at which it was checked."""
+    earlier_rounds = list(claims[0].earlier)
     rows = []
     for claim in claims:
-        holds = ("yes" if claim.holds else "**no**") + ("" if claim.is_clear else ", within error")
-        held = ("yes" if claim.earlier[rounds] else "no" for rounds in earlier)
-        rows.append([claim.text, holds, claim.measured, *held])
-    columns = ["claim", "holds", "measured", *(f"after {rounds}" for rounds in earlier)]
+        verdict = "yes" if claim.holds else "**no**"
+        if not claim.is_clear:
+            verdict += ", within error"
+        earlier = ["yes" if claim.earlier[rounds] else "no" for rounds in earlier_rounds]
+        rows.append([claim.text, verdict, claim.measured, *earlier])
+
+    columns = ["claim", "holds", "measured"] + [f"after {rounds}" for rounds in earlier_rounds]
     return Table(columns, rows, text_columns=len(columns))
 
 
@@ -276,9 +407,11 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
     """The rows of table.csv, one per cell."""
     for labels, row in cells.table.items():
         for column, cell in row.items():
+            labels_by_axis = dict(zip(cells.rows, labels, strict=True))
+            if cells.across is not None:
+                labels_by_axis[cells.across] = column
             yield {
-                **dict(zip(cells.rows, labels, strict=True)),
-                **({} if cells.across is None else {cells.across: column}),
+                **labels_by_axis,
                 "value": value_name(cells.value_of(column)),
                 "mean": cell.mean,
                 "standard_error": cell.error,

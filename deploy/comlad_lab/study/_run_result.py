@@ -100,6 +100,7 @@ class RunResult:
 
     @property
     def has_begun(self) -> bool:
+        """False if the run failed before its first evaluation."""
         return bool(self.rounds)
 
     @property
@@ -109,6 +110,7 @@ class RunResult:
 
     @property
     def final(self) -> Mapping[str, float]:
+        """The metrics at the last evaluation."""
         return {name: values[-1] for name, values in self.metrics.items()}
 
     @property
@@ -125,11 +127,14 @@ class RunResult:
         }
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
-        """A metric between two fractions of the rounds; non-finite values become infinity."""
-        found = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
+        """A metric after the fraction `start` of the rounds, up to and including `end`.
+
+        Non-finite values become infinity.
+        """
+        curve = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
         last = rounds[-1]
-        return np.extract((rounds > start * last) & (rounds <= end * last), found)
+        return np.extract((rounds > start * last) & (rounds <= end * last), curve)
 
     def per_round(self, count: float | None) -> float:
         """A total of the run, per round and device; NaN if it was not counted."""
@@ -137,8 +142,14 @@ class RunResult:
         return math.nan if count is None else count / (rounds * self.devices)
 
     def axis(self, name: str) -> Sequence[float]:
-        axes = {"rounds": self.rounds, "bytes": self.uplink, "traffic": self.traffic}
-        return self.seconds if name == "seconds" else axes[name]
+        """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
+        axes: dict[str, Sequence[float]] = {
+            "rounds": self.rounds,
+            "bytes": self.uplink,
+            "traffic": self.traffic,
+            "seconds": self.seconds,
+        }
+        return axes[name]
 
     def value(self, metric: str, axis: str = "rounds", limit: float = math.inf) -> float:
         """A metric at the end, or interpolated where the rounds, bytes or seconds reach a limit.
@@ -146,24 +157,34 @@ class RunResult:
         Also accepts "uplink_bytes" and "seconds". NaN if the run failed or lacks the metric.
         A limit on the rounds does not count the `added_rounds`, which repair the model.
         """
-        limit += self.added_rounds if axis == "rounds" else 0
         curves = {"uplink_bytes": self.uplink, "seconds": self.seconds, **self.metrics}
         values = curves.get(metric, ())
         if self.failure is not None or not values:
             return math.nan
+
+        if axis == "rounds":
+            limit += self.added_rounds
         return float(np.interp(limit, self.axis(axis), values))
 
     def reached(self, metric: str, target: float, axis: str, largest: bool) -> float:
-        """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does."""
-        sign = 1 if largest else -1
-        pairs = zip(self.metrics.get(metric, ()), self.axis(axis), strict=False)
-        return next((at for value, at in pairs if sign * value >= sign * target), math.nan)
+        """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does.
+
+        Args:
+            largest: Whether the metric must rise to the target, rather than fall to it.
+        """
+        for value, cost in zip(self.metrics.get(metric, ()), self.axis(axis), strict=False):
+            is_reached = value >= target if largest else value <= target
+            if is_reached:
+                return cost
+        return math.nan
 
     def until(self, rounds: float) -> "RunResult":
-        count = sum(at <= rounds for at in self.rounds)
+        """The curves up to a number of rounds. The other fields still describe the whole run."""
+        count = sum(completed <= rounds for completed in self.rounds)
+        continues_later = count < len(self.rounds)
         return replace(
             self,
-            failure=None if count < len(self.rounds) else self.failure,  # the failure came later
+            failure=None if continues_later else self.failure,
             rounds=self.rounds[:count],
             metrics={name: values[:count] for name, values in self.metrics.items()},
             uplink=self.uplink[:count],
@@ -182,7 +203,9 @@ def measure(value: Measure, run: RunResult) -> float:
     """
     if run.failure is not None:
         losses = run.metrics.get("loss", ())
-        return math.inf if losses and math.isnan(losses[-1]) else math.nan
+        has_diverged = bool(losses) and math.isnan(losses[-1])
+        return math.inf if has_diverged else math.nan
+
     if not isinstance(value, str):
         return float(value(run))
     if not is_reference(value):
@@ -197,8 +220,10 @@ def load_result(file: Path) -> RunResult | None:
     """Read a run from the cache; None if its file is missing or incomplete."""
     with suppress(OSError, ValueError, TypeError, KeyError):
         table = json.loads(file.read_text("utf-8"))["result"]
-        metrics = {name: [*map(_number, values)] for name, values in table["metrics"].items()}
-        return RunResult(**table | {"metrics": metrics, "bits": [*map(_number, table["bits"])]})
+        for name, values in table["metrics"].items():
+            table["metrics"][name] = [_number(value) for value in values]
+        table["bits"] = [_number(value) for value in table["bits"]]
+        return RunResult(**table)
     return None
 
 
@@ -223,7 +248,14 @@ def result_key(
     simulator: object = None,
     report: bool = False,
 ) -> str:
-    """The cache key of a run: a digest of every setting and file that determines its result."""
+    """The cache key of a run: a digest of every setting and file that determines its result.
+
+    Args:
+        data: The source of the devices' local data, if the study sets one.
+        digest_of: Hashes a file; a caching version saves time when runs share their data.
+        simulator: The variant's custom `Simulator`, if any.
+        report: The study's key `report`.
+    """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
     tables = write_experiment(experiment)
@@ -232,6 +264,7 @@ def result_key(
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
     tables, digests = without_directories(tables)  # the directory of a study may be moved
+
     files = {name: digest.hex() for name, digest in digests.items()}
     content = {"version": _VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
@@ -246,28 +279,43 @@ def result_key(
         content["report"] = True
     if data is not None:
         content["data"] = data
-    if data_files := _data_files(tables["problem"], data, experiment.devices.count):
+    data_files = _data_files(tables["problem"], data, experiment.devices.count)
+    if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
+
     return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:20]
 
 
 def _script_files(devices: Devices) -> list[Path]:
     """The files that [devices] command names, the scripts next to them, and their imports."""
     directory = Path(devices.directory or "")
-    named = {path for word in devices.command or () if isfile(path := directory / word)}
-    scripts = {path for path in (*named, *directory.glob("*.py")) if path.suffix == ".py"}
-    return sorted(named | {import_root(x) / name for x in scripts for name in source_digests(x)})
+    candidates = [directory / word for word in devices.command or ()]
+    files = {path for path in candidates if isfile(path)}
+
+    scripts = {path for path in (*files, *directory.glob("*.py")) if path.suffix == ".py"}
+    for script in scripts:
+        files.update(import_root(script) / name for name in source_digests(script))
+    return sorted(files)
 
 
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
-    named = [problem.get(key) for key in ("data", "test", "arrays", "initial")]
-    sources = [x for x in named if isinstance(x, str) and x != "devices" and not is_reference(x)]
-    sources = [
-        source.replace(DEVICE_ID, str(device))
-        for source in (sources if data is None else [*sources, data])
-        for device in range(devices if DEVICE_ID in source else 1)
-    ]
-    return [path for source in sources for path in source_files(source)]
+    """The data files that a run reads, on the server and on all devices."""
+    sources = []
+    for key in ("data", "test", "arrays", "initial"):
+        source = problem.get(key)
+        if isinstance(source, str) and source != "devices" and not is_reference(source):
+            sources.append(source)
+    if data is not None:
+        sources.append(data)
+
+    files: list[Path] = []
+    for source in sources:
+        if DEVICE_ID in source:
+            for device in range(devices):
+                files += source_files(source.replace(DEVICE_ID, str(device)))
+        else:
+            files += source_files(source)
+    return files
 
 
 class Evaluations:
@@ -349,22 +397,29 @@ def _outermost_bytes(layers: Mapping[str, int]) -> int:
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
+    """Read the experiment and the result from the output directory of a finished run."""
     run = RunReader(directory)
     evaluations = Evaluations()
     for record in run.read():
         evaluations.add(record, run.totals)
     with reading(directory / "summary.json"):
-        return run.ended()["experiment"], evaluations.result(run.ended())
+        summary = run.ended()
+        return summary["experiment"], evaluations.result(summary)
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
     """The result as JSON, with null for non-finite numbers; `curves` keeps all evaluations."""
     kept = slice(None) if curves else slice(-1, None)
-    table = {each.name: getattr(result, each.name) for each in fields(result)}
-    table |= {name: table[name][kept] for name in ("rounds", "uplink", "seconds", "traffic")}
-    table["metrics"] = {name: [*map(finite, each[kept])] for name, each in result.metrics.items()}
-    return table | {"bits": [*map(finite, result.bits)]}
+    table = {entry.name: getattr(result, entry.name) for entry in fields(result)}
+    for name in ("rounds", "uplink", "seconds", "traffic"):
+        table[name] = table[name][kept]
+    table["metrics"] = {
+        name: [finite(value) for value in values[kept]] for name, values in result.metrics.items()
+    }
+    table["bits"] = [finite(value) for value in result.bits]
+    return table
 
 
 def _number(value: float | None) -> float:
+    """Convert JSON's null back to NaN."""
     return math.nan if value is None else value

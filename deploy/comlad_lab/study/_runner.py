@@ -3,7 +3,7 @@
 import json
 import logging
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
@@ -35,6 +35,8 @@ _DEFAULT_TASKS = (
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
+    """Where and how the runs of a study are computed; none of these affects the results."""
+
     jobs: int | None = None  # parallel runs on this machine (default: one per core)
     on: str | None = None  # the address of a Dask cluster to use instead
     shard: str | None = None  # "I/N"; all shards share the output directory
@@ -48,7 +50,8 @@ class RunOptions:
     def shard_numbers(self) -> tuple[int, int]:
         """The zero-based index of the shard, and the number of shards."""
         index, _, total = (self.shard or "1/1").partition("/")
-        if not (index.isdecimal() and total.isdecimal() and 1 <= int(index) <= int(total)):
+        are_numbers = index.isdecimal() and total.isdecimal()
+        if not are_numbers or not 1 <= int(index) <= int(total):
             raise invalid("--shard", self.shard, "must be I/N with 1 ≤ I ≤ N, such as 3/10")
         return int(index) - 1, int(total)
 
@@ -61,16 +64,18 @@ class Runner:
     """Runs the experiments of a study; raises ConfigError if none of its variants is valid."""
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
+        if study.engine == "processes":
+            check_platform()
+            if options.on is not None:
+                raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
+
         self._study = study
         self._options = options
         self._directory = out / "runs"
-        if study.engine == "processes":
-            check_platform()
-        if options.on is not None and study.engine == "processes":
-            raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
-        self._variants = {tuple(each.labels.values()): each for each in study.variants()}
+        self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._digest = cache(sha256_of)  # many runs share their data
+
         self._planned: dict[tuple[str, ...], list[RunJob]] = {}
         self._invalid: dict[tuple[str, ...], ConfigError] = {}
         for labels, variant in self._variants.items():
@@ -78,90 +83,135 @@ class Runner:
                 self._planned[labels] = [self._plan(variant, seed) for seed in study.seeds]
             except ConfigError as error:
                 self._invalid[labels] = error
+
         if not self._planned:
             labels, first = next(iter(self._invalid.items()))
             raise ConfigError(f"{self._variants[labels]}: {first}", key=first.key, code=first.code)
         self.jobs = [job for jobs in self._planned.values() for job in jobs]
 
     def _plan(self, variant: Variant, seed: int) -> RunJob:
+        """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
-        engine = self._study.engine
-        name = f"{variant}, seed {seed}"
         tables, data = study.run_of(variant, seed)
-        experiment, simulator = read_variant(tables, study.directory, engine)
+        experiment, simulator = read_variant(tables, study.directory, study.engine)
         key = result_key(
             experiment,
-            engine,
+            study.engine,
             data,
             digest_of=self._digest,
             simulator=simulator,
             report=study.report,
         )
+
         if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
             experiment = replace(experiment, attack=None)
-        warnings = experiment_warnings(experiment)
+        warnings = list(experiment_warnings(experiment))
         if simulator is not None:
             warnings += simulator.warnings()
-        if engine == "inprocess":
+        if study.engine == "inprocess":
             warnings += experiment.simulation_warnings()
         for warning in warnings:
             self._warnings.setdefault(warning, variant)
-        kept = self._directory / key if self._options.keep_runs else None
-        return RunJob(key, name, tables, study.directory, engine, data, kept, study.report)
+
+        return RunJob(
+            key=key,
+            name=f"{variant}, seed {seed}",
+            tables=tables,
+            directory=study.directory,
+            engine=study.engine,
+            data=data,
+            out=self._directory / key if self._options.keep_runs else None,
+            report=study.report,
+        )
 
     def load_cached(self) -> dict[str, RunResult]:
         """The cached results by key; raises ConfigError if the study names an unknown metric."""
         wanted = _named_metrics(self._study)
-        found = self._load(job.key for job in self.jobs)
-        metrics = dict.fromkeys(name for run in found.values() for name in run.metrics)
+        cached = self._load(job.key for job in self.jobs)
+        metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
+
         # Try one job per dataset; otherwise a misspelled name would load the data of every run.
-        keys = "problem", "evaluation", "local"
-        for job in {str([job.tables.get(key) for key in keys]): job for job in self.jobs}.values():
+        job_by_dataset = {}
+        for job in self.jobs:
+            dataset = [job.tables.get(key) for key in ("problem", "evaluation", "local")]
+            job_by_dataset[str(dataset)] = job
+        for job in job_by_dataset.values():
             if any(name not in metrics for _, name in wanted):
-                metrics |= dict.fromkeys(_try(job)[0])
-        for key, name in wanted if metrics else ():  # without metrics, the runs report their errors
-            require_known(key, name, [*metrics, *RunResult().totals])
-        return found
+                names, _ = _try_to_start(job)
+                metrics.update(dict.fromkeys(names))
+
+        if metrics:  # otherwise no run can start, and each reports its own error
+            for key, name in wanted:
+                require_known(key, name, [*metrics, *RunResult().totals])
+        return cached
 
     def describe(self) -> None:
-        done = {key for key, run in self.load_cached().items() if run.is_reusable}
+        """Print whether each run is finished, missing or invalid, without training."""
+        finished_keys = {key for key, run in self.load_cached().items() if run.is_reusable}
         failures: dict[str, str | None] = {}  # runs that differ only in the attack are tried once
+        finished = 0
         impossible = 0
         for job in self.jobs:
-            tables = {k: v for k, v in job.tables.items() if k not in ("name", "attack")}
+            if job.key in finished_keys:
+                finished += 1
+                print(f"finished  {job.name}")
+                continue
+
+            tables = {key: job.tables[key] for key in job.tables if key not in ("name", "attack")}
             setup = json.dumps([tables, job.data], sort_keys=True, default=str)
-            if job.key not in done and setup not in failures:
-                failures[setup] = _try(job)[1]
-            if job.key not in done and failures[setup]:
+            if setup not in failures:
+                _, failures[setup] = _try_to_start(job)
+            if failures[setup]:
                 impossible += 1
                 print(f"invalid   {job.name}: {failures[setup]}")
             else:
-                print(f"{'finished' if job.key in done else 'missing':8}  {job.name}")
+                print(f"missing   {job.name}")
+
         for labels, error in self._invalid.items():
             print(f"invalid   {self._variants[labels]}: {error}")
-        for warning, variant in self._warnings.items():
-            logger.warning("%s: %s", variant, warning)
-        others = f", {impossible} cannot start" if impossible else ""
-        print(f"{len(self.jobs)} runs, {sum(x.key in done for x in self.jobs)} finished{others}")
+        self._log_warnings()
+
+        summary = f"{len(self.jobs)} runs, {finished} finished"
+        if impossible:
+            summary += f", {impossible} cannot start"
+        print(summary)
 
     def run(self, *, warn: bool = True) -> StudyResults:
         """Compute the missing runs of this shard; raises UnfinishedShardsError if others remain."""
-        errors = [(error, self._variants[labels]) for labels, error in self._invalid.items()]
-        for warning, variant in (*errors, *self._warnings.items()) if warn else ():
-            logger.warning("%s: %s", variant, warning)
-        index, shards = self._options.shard_numbers()
-        jobs = {job.key: job for job in self.jobs}
-        found = self.load_cached()
-        finished = {key for key, result in found.items() if result.is_reusable}
-        own = [jobs[key] for key in jobs if key not in finished and int(key, 16) % shards == index]
-        found |= self._compute(own, len(finished)) if own else {}
-        found |= self._load(jobs.keys() - found.keys())  # other shards may have finished them
-        if len(found) < len(jobs):
+        if warn:
+            for labels, error in self._invalid.items():
+                logger.warning("%s: %s", self._variants[labels], error)
+            self._log_warnings()
+
+        jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
+        results = self.load_cached()
+        finished = {key for key, result in results.items() if result.is_reusable}
+        missing = [
+            job for key, job in jobs.items() if key not in finished and self._is_in_shard(key)
+        ]
+        if missing:
+            results.update(self._compute(missing, len(finished)))
+
+        results.update(self._load(jobs.keys() - results.keys()))  # from other shards
+        if len(results) < len(jobs):
             raise UnfinishedShardsError
-        runs = {labels: [found[job.key] for job in own] for labels, own in self._planned.items()}
-        for labels, error in self._invalid.items():
-            runs[labels] = [RunResult(failure=str(error)) for _ in self._study.seeds]
-        return StudyResults(self._study, {labels: runs[labels] for labels in self._variants})
+
+        runs = {}
+        for labels in self._variants:
+            if labels in self._invalid:
+                failure = str(self._invalid[labels])
+                runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
+            else:
+                runs[labels] = [results[job.key] for job in self._planned[labels]]
+        return StudyResults(self._study, runs)
+
+    def _log_warnings(self) -> None:
+        for warning, variant in self._warnings.items():
+            logger.warning("%s: %s", variant, warning)
+
+    def _is_in_shard(self, key: str) -> bool:
+        index, shards = self._options.shard_numbers()
+        return int(key, 16) % shards == index
 
     def _compute(self, jobs: Sequence[RunJob], finished: int) -> dict[str, RunResult]:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
@@ -169,25 +219,35 @@ class Runner:
             check_requirements()
         with writing(self._directory):  # fail before anything is computed
             self._directory.mkdir(parents=True, exist_ok=True)
+
         results = {}
         total = finished + len(jobs)
         bar = None if self._options.hidden else progress_bar(total)
-        with bar or nullcontext(lambda done, text: None) as show:
-            show(finished, "runs")
+        with bar or nullcontext(lambda done, text: None) as show_progress:
+            show_progress(finished, "runs")
             with interrupt_on_signals(), self._workers(len(jobs)) as submit:
-                for done, (job, result) in enumerate(run_jobs(submit, jobs), finished + 1):
+                for done, (job, result) in enumerate(run_jobs(submit, jobs), start=finished + 1):
                     save_result(self._directory / f"{job.key}.json", job.tables, result)
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
-                    metrics = ", ".join(f"{name} {x:.4g}" for name, x in result.final.items())
+
+                    metrics = ", ".join(
+                        f"{name} {value:.4g}" for name, value in result.final.items()
+                    )
                     text = f"{job.name}: {result.failure or metrics}"
-                    if not self._options.hidden and (bar is None or result.failure is not None):
+                    needs_line = bar is None or result.failure is not None
+                    if needs_line and not self._options.hidden:
                         print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
-                    show(done, text)
+                    show_progress(done, text)
         return results
 
     def _load(self, keys: Iterable[str]) -> dict[str, RunResult]:
-        return {key: run for key in keys if (run := load_result(self._directory / f"{key}.json"))}
+        results = {}
+        for key in keys:
+            result = load_result(self._directory / f"{key}.json")
+            if result is not None:
+                results[key] = result
+        return results
 
     def _workers(self, jobs: int) -> AbstractContextManager[Submit]:
         if self._options.on is not None:
@@ -199,35 +259,55 @@ class Runner:
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
     """The warnings about misleading labels, each with the first variant that it applies to."""
-    found: dict[str, Variant] = {}
-    default_tasks: dict[bool, Variant] = {}  # by whether the load is above 1
+    warnings: dict[str, Variant] = {}
+    default_tasks: dict[bool, Variant] = {}  # by whether the variant is redundant
     for variant in variants:
-        keys = dict(leaves(variant.tables))
-        _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
-        off = ["devices.byzantine"] if keys.get("devices.byzantine") == 0 else []
-        exempt = ("network.", *off, *chosen)  # links are not in the tables
-        for axis, label in variant.labels.items():
-            changes = leaves(study.axes[axis][label])
-            if undone := [k for k, x in changes if keys.get(k) != x and not k.startswith(exempt)]:
-                problem = f"[axis.{axis}] sets {undone[0]}, but a later axis overrides it"
-                found.setdefault(f"{problem}; move [axis.{axis}] after that axis", variant)
-        if keys.get("coding.kind", "cyclic") == "cyclic" and "coding.tasks" not in keys:
-            default_tasks.setdefault(keys.get("coding.load", 1) != 1, variant)
-    if len(default_tasks) == 2:
-        found[_DEFAULT_TASKS] = default_tasks[True]
-    return found
+        settings = dict(leaves(variant.tables))
+        for axis, key in _overridden_keys(study, variant, settings):
+            problem = f"[axis.{axis}] sets {key}, but a later axis overrides it"
+            warnings.setdefault(f"{problem}; move [axis.{axis}] after that axis", variant)
+
+        is_cyclic = settings.get("coding.kind", "cyclic") == "cyclic"
+        if is_cyclic and "coding.tasks" not in settings:
+            is_redundant = settings.get("coding.load", 1) != 1
+            default_tasks.setdefault(is_redundant, variant)
+
+    if len(default_tasks) == 2:  # variants with and without redundancy rely on the default
+        warnings[_DEFAULT_TASKS] = default_tasks[True]
+    return warnings
 
 
-def _try(job: RunJob) -> tuple[list[str], str | None]:
+def _overridden_keys(
+    study: Study, variant: Variant, settings: Mapping[str, object]
+) -> Iterator[tuple[str, str]]:
+    """Each axis whose label a later axis partly undoes, with the first affected key."""
+    # Overriding these keys is intended.
+    _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
+    exempt = ["network.", *chosen]
+    if settings.get("devices.byzantine") == 0:
+        exempt.append("devices.byzantine")
+
+    for axis, label in variant.labels.items():
+        for key, value in leaves(study.axes[axis][label]):
+            if settings.get(key) != value and not key.startswith(tuple(exempt)):
+                yield axis, key
+                break
+
+
+def _try_to_start(job: RunJob) -> tuple[list[str], str | None]:
     """Load a run's data; return the names of its metrics, or the reason why it cannot start."""
     try:
         prepared = job.prepare()
-        experiment = prepared.experiment
-        has_estimates = experiment.evaluation.gradients and not experiment.local.trains
-        later = ["estimate_error"] if has_estimates else []
-        return [*prepared.evaluate(prepared.initial_model()), *later], None
+        metrics = list(prepared.evaluate(prepared.initial_model()))
+    except ConfigError as error:
+        return [], str(error)
     except Exception as error:  # a custom problem may raise anything
-        return [], str(error) if isinstance(error, ConfigError) else describe_exception(error)
+        return [], describe_exception(error)
+
+    experiment = prepared.experiment
+    if experiment.evaluation.gradients and not experiment.local.trains:
+        metrics.append("estimate_error")  # only measured after the first round
+    return metrics, None
 
 
 def _named_metrics(study: Study) -> list[tuple[str, str]]:
@@ -239,9 +319,13 @@ def _named_metrics(study: Study) -> list[tuple[str, str]]:
     for table in study.tables:
         if isinstance(table.value, str):
             named.append(("[table] value", table.value))
-        else:  # in a list, accuracy is optional
-            named += [("[table] value", name) for name in table.value or () if name != "accuracy"]
-    # Only a finished run shows which metrics its devices report.
-    named = [(key, name) for key, name in named if not name.startswith(SITE_PREFIX)]
-    given = "loss", *RunResult().totals
-    return [(key, name) for key, name in named if name not in given and not is_reference(name)]
+        elif table.value is not None:  # in a list, accuracy is optional
+            named += [("[table] value", name) for name in table.value if name != "accuracy"]
+
+    def can_be_checked(name: str) -> bool:
+        is_always_available = name == "loss" or name in RunResult().totals
+        # Only a finished run shows which metrics its devices report.
+        is_site_metric = name.startswith(SITE_PREFIX)
+        return not (is_always_available or is_site_metric or is_reference(name))
+
+    return [(key, name) for key, name in named if can_be_checked(name)]

@@ -8,7 +8,6 @@ results. Each generation runs as a separate study, with the same cache and worke
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
 from itertools import chain, islice
@@ -33,6 +32,7 @@ from comlad_lab.study._simulator import read_variant
 _FIRST_SEED = 2_000_000  # above the tuning seeds
 _GENERATION = 8  # attacks per method and generation
 _LEADERS = 3  # the number of parents, and of finalists
+_MUTATIONS_PER_PARENT = 10 * _GENERATION  # an upper bound; most are never drawn
 
 _FIRST_GENERATION: tuple[Tables, ...] = (
     {"kind": "shift", "adapt": True},
@@ -52,151 +52,212 @@ def with_strongest_attacks(
     """Return the study with the strongest attacks filled in, and all attacks that were tried."""
     search = study.search
     assert search is not None
-    if options.shard_numbers() != (0, 1):
+    _, shards = options.shard_numbers()
+    if shards > 1:
         message = "--shard cannot be used with [search], whose runs depend on each other; use --on"
         raise ConfigError(message, key="--shard", code="conflict")
-    searched = [variant for variant in study.variants() if variant.labels["attack"] == SEARCHED]
-    methods = [_Method(study, x) for x in searched if x.tables.get("devices", {}).get("byzantine")]
+
+    searches = []
+    for variant in study.variants():
+        is_searched = variant.labels["attack"] == SEARCHED
+        if is_searched and variant.tables.get("devices", {}).get("byzantine"):
+            searches.append(_MethodSearch(study, variant))
     hint = "[search] needs attackers"
-    require(bool(methods), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
+    require(bool(searches), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
+
     objective = _objective(search, study.tables[0])
     Runner(study, out, options).load_cached()  # rejects unknown values before the search
 
-    def step(propose: Callable[[_Method], Iterable[Trial]], seeds: int = 1) -> None:
-        planned = {
-            ", ".join([*trial.method.values(), str(trial)]): (method, trial)
-            for method in methods
-            for trial in propose(method)
-        }
+    def run_trials(propose: Callable[[_MethodSearch], Iterable[Trial]], seeds: int = 1) -> None:
+        """Run the attacks that are proposed for each method, and record their scores."""
+        planned = {}
+        overrides = {}
+        for method in searches:
+            for trial in propose(method):
+                name = ", ".join([*trial.method.values(), str(trial)])
+                planned[name] = (method, trial)
+                overrides[name] = method.tables(trial.attack)
         if not planned:
             return
-        tables = {name: method.tables(trial.attack) for name, (method, trial) in planned.items()}
-        runs = Study(study.name, {}, study.directory, data=study.data, report=study.report)
-        own_seeds = tuple(range(_FIRST_SEED, _FIRST_SEED + seeds))
-        runs = replace(runs, axes={"trial": tables}, seeds=own_seeds)
-        results = Runner(runs, out, options).run(warn=False)
+
+        generation = Study(
+            name=study.name,
+            experiment={},
+            directory=study.directory,
+            axes={"trial": overrides},
+            seeds=tuple(range(_FIRST_SEED, _FIRST_SEED + seeds)),
+            data=study.data,
+            report=study.report,
+        )
+        results = Runner(generation, out, options).run(warn=False)
         for name, (method, trial) in planned.items():
-            method.trials[str(trial)] = _scored(trial, results.runs[name,], objective)
+            method.trials[str(trial)] = _scored(trial, results.runs[(name,)], objective)
 
-    step(_Method.known_attacks)
+    run_trials(_MethodSearch.known_attacks)
     for spent in range(0, search.budget, _GENERATION):
-        step(partial(_Method.next_generation, count=min(_GENERATION, search.budget - spent)))
-    step(_Method.finalists, search.seeds)
+        count = min(_GENERATION, search.budget - spent)
+        run_trials(partial(_MethodSearch.next_generation, count=count))
+    run_trials(_MethodSearch.finalists, seeds=search.seeds)
 
+    return _with_winners(study, searches)
+
+
+def _with_winners(study: Study, searches: Sequence["_MethodSearch"]) -> tuple[Study, list[Trial]]:
+    """Replace the study's placeholder attacks with the winners, and mark the winning trials."""
     chosen = dict(study.chosen)
-    trials = list[Trial]()
-    for method in methods:
+    trials = []
+    for method in searches:
         winners = method.winners()
         for label, winner in winners.items():
             labels = tuple({**method.variant.labels, "attack": label}.values())
-            tuned, changes = chosen.get(labels, ("", {}))
-            chosen[labels] = tuned or str(winner), {**changes, "attack": winner.attack}
+            tuned_label, overrides = chosen.get(labels, ("", {}))
+            chosen[labels] = (tuned_label or str(winner), {**overrides, "attack": winner.attack})
+
         for trial in method.trials.values():
-            won = tuple(label for label, winner in winners.items() if winner is trial)
-            trials.append(replace(trial, chosen_as=won))
+            chosen_as = tuple(label for label, winner in winners.items() if winner is trial)
+            trials.append(replace(trial, chosen_as=chosen_as))
     return replace(study, chosen=chosen), trials
 
 
-class _Method:
+class _MethodSearch:
     """The state of the search against one method, with its own random stream."""
 
     def __init__(self, study: Study, variant: Variant) -> None:
         self.variant = variant
+        self.trials: dict[str, Trial] = {}  # the scored trials, by name
         self._study = study
-        self.trials: dict[str, Trial] = {}
         self._rng = np.random.default_rng(0)
 
     def tables(self, attack: Tables) -> Tables:
+        """The method's experiment under an attack."""
         return {**self.variant.tables, "attack": attack}
 
     def known_attacks(self) -> Iterator[Trial]:
         """The defaults of every attack but `shift`, a sleeper attack, and the study's attacks."""
-        kinds = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
-        late = {"first": self.variant.tables["rounds"] * 4 // 5}
-        given = [{"kind": "class-swap", "schedule": late}, self._study.experiment.get("attack", {})]
-        given += [
-            variant.tables.get("attack", {})
-            for variant in self._study.variants()
-            if variant.labels["attack"] not in (BEST_DEFAULT, SEARCHED)
-            and {**variant.labels, "attack": SEARCHED} == self.variant.labels
-        ]
-        for trial in self._untried([*kinds, *(each for each in given if "kind" in each)]):
-            yield replace(trial, is_default=trial.attack in kinds)
+        defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
+        last_fifth = {"first": self.variant.tables["rounds"] * 4 // 5}
+        sleeper = {"kind": "class-swap", "schedule": last_fifth}
+
+        configured = [self._study.experiment.get("attack", {})]
+        for variant in self._study.variants():
+            is_placeholder = variant.labels["attack"] in (BEST_DEFAULT, SEARCHED)
+            is_same_method = {**variant.labels, "attack": SEARCHED} == self.variant.labels
+            if is_same_method and not is_placeholder:
+                configured.append(variant.tables.get("attack", {}))
+        with_kind = [attack for attack in configured if "kind" in attack]
+
+        for trial in self._untried([*defaults, sleeper, *with_kind]):
+            yield replace(trial, is_default=trial.attack in defaults)
 
     def next_generation(self, count: int) -> Iterator[Trial]:
-        return islice(self._untried(chain(_FIRST_GENERATION, self._mutations())), count)
+        """Up to `count` untried attacks: the hand-picked ones first, then mutations."""
+        candidates = chain(_FIRST_GENERATION, self._mutations())
+        return islice(self._untried(candidates), count)
 
     def finalists(self) -> list[Trial]:
+        """The strongest attacks with default parameters, and the strongest other attacks."""
         ranked = self._ranked()
         defaults = [trial for trial in ranked if trial.is_default]
-        return defaults[:_LEADERS] + [each for each in ranked if not each.is_default][:_LEADERS]
+        others = [trial for trial in ranked if not trial.is_default]
+        return defaults[:_LEADERS] + others[:_LEADERS]
 
     def winners(self) -> Mapping[str, Trial]:
         """The best default attack and the best overall; empty if the method cannot run."""
+        # The finalists ran on the most seeds, so this stable sort puts them first.
         ranked = sorted(self._ranked(), key=lambda trial: -len(trial.values))
         defaults = [trial for trial in ranked if trial.is_default]
-        return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]} if defaults else {}
+        if not defaults:
+            return {}
+        return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]}
 
     def _ranked(self) -> list[Trial]:
-        ran = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
-        return sorted(ran, key=lambda trial: -trial.harm)
+        """The trials that could run, with the most harmful first."""
+        scored = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
+        return sorted(scored, key=lambda trial: -trial.harm)
 
     def _mutations(self) -> Iterator[Tables]:
         ranked = [trial.attack for trial in self._ranked()]
         # Always include a `shift` attack, since the leaders may have no parameters to mutate.
-        parents = ranked[:_LEADERS] + [each for each in ranked if each["kind"] == "shift"][:1]
-        for parent in parents * (10 * _GENERATION):
-            experiment = self._experiment(parent)
-            changes = _mutate(experiment.attack, self._rng)
-            # Only audits punish an attack, so only then can it pay to attack less often.
-            if experiment.audit is not None and self._rng.random() < 0.5:
-                changes["schedule"] = _random_schedule(experiment.rounds, self._rng)
-            yield {**parent, **changes}
+        shifts = [attack for attack in ranked if attack["kind"] == "shift"]
+        parents = ranked[:_LEADERS] + shifts[:1]
+
+        for _ in range(_MUTATIONS_PER_PARENT):
+            for parent in parents:
+                experiment = self._experiment(parent)
+                changes = _mutate(experiment.attack, self._rng)
+                # Only audits punish an attack, so only then can it pay to attack less often.
+                if experiment.audit is not None and self._rng.random() < 0.5:
+                    changes["schedule"] = _random_schedule(experiment.rounds, self._rng)
+                yield {**parent, **changes}
 
     def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
+        """A trial for each attack that is new, and valid in the method's experiment."""
         method = {axis: label for axis, label in self.variant.labels.items() if axis != "attack"}
         seen = set(self.trials)
         for attack in attacks:
-            if (name := str(trial := Trial(method, attack))) not in seen:
-                seen.add(name)
-                with suppress(ConfigError):
-                    self._experiment(attack)
-                    yield trial
+            trial = Trial(method, attack)
+            if str(trial) in seen:
+                continue
+            seen.add(str(trial))
+
+            try:
+                self._experiment(attack)
+            except ConfigError:
+                continue
+            yield trial
 
     def _experiment(self, attack: Tables) -> Experiment:
-        return read_variant(self.tables(attack), self._study.directory, self._study.engine)[0]
+        experiment, _ = read_variant(self.tables(attack), self._study.directory, self._study.engine)
+        return experiment
 
 
 def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
     """Randomly mutate the real-valued and categorical parameters of an attack."""
     hints = get_type_hints(type(attack))
-    changes = dict[str, Any]()
-    for name in (field.name for field in fields(attack)):
+    changes: dict[str, Any] = {}
+    for field in fields(attack):
+        name = field.name
         value = getattr(attack, name)
         hint = hints[name]
+        is_categorical = hint is bool or get_origin(hint) is Literal
+
         if isinstance(attack, Shift) and name in Shift.DIRECTIONS:
             if rng.random() < 0.4:
                 changes[name] = round(value + rng.normal(0.2, 0.5), 1)
         elif isinstance(value, float):
-            # Prefer small steps: the best size is often just below what the aggregator filters out.
-            step = rng.normal(0, 0.2 if rng.random() < 0.6 else 0.8)
-            changes[name] = float(f"{value * math.exp(step) or step:.2g}")
-        elif (hint is bool or get_origin(hint) is Literal) and rng.random() < 0.15:
-            others: Sequence[Any] = [x for x in get_args(hint) or (False, True) if x != value]
+            changes[name] = _mutated_number(value, rng)
+        elif is_categorical and rng.random() < 0.15:
+            choices = (False, True) if hint is bool else get_args(hint)
+            others = [choice for choice in choices if choice != value]
             changes[name] = others[int(rng.integers(len(others)))] if others else value
     return changes
 
 
+def _mutated_number(value: float, rng: Generator) -> float:
+    """Multiply a number by a log-normal factor, and round it to two significant digits."""
+    # Prefer small steps: the best size is often just below what the aggregator filters out.
+    deviation = 0.2 if rng.random() < 0.6 else 0.8
+    step = rng.normal(0, deviation)
+    mutated = value * math.exp(step)
+    if mutated == 0:  # no factor can move a parameter away from zero
+        mutated = step
+    return float(f"{mutated:.2g}")
+
+
 def _random_schedule(rounds: int, rng: Generator) -> Tables:
-    """A late start, a burst of three rounds, or rare attacks throughout the run."""
+    """A delayed start, a burst of three rounds, or rare attacks throughout the run."""
     first = int(rng.integers(rounds))
-    probability = round(10 ** rng.uniform(-2, -0.3), 2)
-    burst = {"first": first, "last": first + 2}
-    schedules: Sequence[Tables] = {"first": first}, burst, {"probability": probability}
+    probability = round(10 ** rng.uniform(-2, -0.3), 2)  # log-uniform from 0.01 to 0.5
+    schedules: list[Tables] = [
+        {"first": first},
+        {"first": first, "last": first + 2},
+        {"probability": probability},
+    ]
     return schedules[int(rng.integers(len(schedules)))]
 
 
 def _objective(search: Search, table: TableOptions) -> TableOptions:
+    """The value that attacks try to make worse: `search.by`, or that of the first table."""
     if search.by is not None:
         table = TableOptions(search.by)
     first = table.value[0] if isinstance(table.value, tuple) else table.value
@@ -206,10 +267,16 @@ def _objective(search: Search, table: TableOptions) -> TableOptions:
 
 def _scored(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
     """Score a trial by its runs. An attack that ends a run counts as the strongest."""
-    cells = Cells(StudyResults(Study("trial", {}, Path()), {(): runs}), objective)
-    values = tuple(cells.measure(run, cells.values[0]) for run in runs)
-    harm = (-1 if cells.largest_is_best(cells.values[0]) else 1) * sum(values) / len(values)
+    # Measure the runs exactly as a table would, in a study without axes.
+    study = Study(name="trial", experiment={}, directory=Path())
+    cells = Cells(StudyResults(study, {(): runs}), objective)
+    value = cells.values[0]
+    values = tuple(cells.measure(run, value) for run in runs)
+
+    mean = sum(values) / len(values)
+    harm = -mean if cells.largest_is_best(value) else mean
     if not math.isfinite(harm):
         harm = math.inf if all(run.has_begun for run in runs) else math.nan
+
     failure = next((run.failure for run in runs if run.failure), None)
     return replace(trial, values=values, harm=harm, failure=failure)

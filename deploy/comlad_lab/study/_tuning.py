@@ -16,6 +16,8 @@ Labels = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
+    """The best label on the tuned axis for one method."""
+
     label: str
     scores: Mapping[str, float]  # by label; not finite if a run failed or missed the target
     is_at_end: bool  # the label is at the edge of the grid
@@ -29,78 +31,111 @@ class Choices:
 
     def __init__(self, grid: StudyResults) -> None:
         study = grid.study
-        tune = grid.study.tune
+        tune = study.tune
         assert tune is not None
         self.grid = grid
         self.axis = tune.axis
+
         table = study.tables[0]
         others = [axis for axis in study.axes if axis != tune.axis]
-        self.mean = [table.mean] if table.mean and tune.worst is None else []
-        attacks = [axis for axis in others if _varies_attack(axis, study.axes[axis])]
-        worst = [table.worst, *attacks] if tune.worst is None else tune.worst_axes
-        self.worst = [axis for axis in others if axis in worst and axis not in self.mean]
-        self.axes = [axis for axis in others if axis not in (*self.worst, *self.mean)]
+        if tune.worst is None:
+            self.mean = [table.mean] if table.mean else []
+            shared = [
+                axis
+                for axis in others
+                if axis == table.worst or _varies_attack(axis, study.axes[axis])
+            ]
+        else:
+            self.mean = []
+            shared = [axis for axis in others if axis in tune.worst_axes]
+        self.worst = [axis for axis in shared if axis not in self.mean]
+        self.axes = [axis for axis in others if axis not in self.worst + self.mean]
+
         if tune.by is not None:
             grid.check_value("[tune] by", tune.by)
             table = TableOptions(tune.by)
         elif table.target == "common":  # the worst label would determine the target
             table = replace(table, target=None)
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
-        ends = _ends({v.labels[tune.axis]: v.tables for v in study.variants()})
-        self.methods = {method: self._choose(own, ends) for method, own in self._scores().items()}
 
-    def labels(self) -> dict[Labels, str]:
-        others = [axis for axis in self.grid.study.axes if axis != self.axis]
-        return {
-            self._select(variant, others): self.methods[self._select(variant, self.axes)].label
-            for variant in self.grid.runs
+        experiments = {variant.labels[tune.axis]: variant.tables for variant in study.variants()}
+        ends = _ends(experiments)
+        self.methods = {
+            method: self._choose(scores, ends) for method, scores in self._scores().items()
         }
 
+    def labels(self) -> dict[Labels, str]:
+        """The chosen label on the tuned axis, by the labels on all other axes."""
+        others = [axis for axis in self.grid.study.axes if axis != self.axis]
+        chosen = {}
+        for variant in self.grid.runs:
+            method = self._select(variant, self.axes)
+            chosen[self._select(variant, others)] = self.methods[method].label
+        return chosen
+
     def _select(self, variant: Labels, axes: list[str]) -> Labels:
+        """The labels of a variant on some of the axes."""
         labels = dict(zip(self.grid.study.axes, variant, strict=True))
         return tuple(labels[axis] for axis in axes)
 
     def _scores(self) -> dict[Labels, dict[str, list[float]]]:
         """The mean objective for each label of the `worst` axes, by method and tuned label."""
-        values: dict[tuple[Labels, Labels], list[float]] = {}
+        objective = self.cells.values[0]
+        position = list(self.grid.study.axes).index(self.axis)
+
+        # Pool the runs of all seeds, and of all labels of the `mean` axes.
+        pooled: dict[tuple[Labels, str, Labels], list[float]] = {}
         for variant, runs in self.grid.runs.items():
-            key = self._select(variant, [*self.axes, self.axis]), self._select(variant, self.worst)
-            own = (self.cells.measure(run, self.cells.values[0]) for run in runs)
-            values.setdefault(key, []).extend(own)
+            method = self._select(variant, self.axes)
+            case = self._select(variant, self.worst)
+            values = pooled.setdefault((method, variant[position], case), [])
+            values.extend(self.cells.measure(run, objective) for run in runs)
+
         scores: dict[Labels, dict[str, list[float]]] = {}
-        for ((*method, label), _), found in values.items():
-            scores.setdefault(tuple(method), {}).setdefault(label, []).append(float(np.mean(found)))
+        for (method, label, _), values in pooled.items():
+            by_label = scores.setdefault(method, {})
+            by_label.setdefault(label, []).append(float(np.mean(values)))
         return scores
 
     def _choose(self, scores: Mapping[str, list[float]], ends: set[str]) -> Choice:
         sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
+        costs = {}  # by label, with the worst case first
+        for label, cases in scores.items():
+            case_costs = [sign * score if math.isfinite(score) else math.inf for score in cases]
+            costs[label] = sorted(case_costs, reverse=True)
+
         # Compare the worst cases first; if they tie (both fail, say), the next worst decides.
-        costs = {
-            label: sorted((sign * x if math.isfinite(x) else math.inf for x in own), reverse=True)
-            for label, own in scores.items()
-        }
+        # A complete tie goes to a label in the interior of the grid.
         best = min(costs, key=lambda label: (costs[label], label in ends))
-        return Choice(best, {label: sign * own[0] for label, own in costs.items()}, best in ends)
+        worst_scores = {label: sign * case_costs[0] for label, case_costs in costs.items()}
+        return Choice(best, worst_scores, is_at_end=best in ends)
 
 
 def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
     """Return True if the axis only changes the attack or switches it off."""
-    changed = {key for tables in labels.values() for key in tables}
-    counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
-    switches = 0 in counts and len(counts) == 2
-    only_attacks = changed <= {"attack", "devices"} and ("attack" in changed or switches)
-    return axis == "attack" or only_attacks
+    if axis == "attack":
+        return True
+
+    changed_keys = {key for tables in labels.values() for key in tables}
+    if not changed_keys.issubset({"attack", "devices"}):
+        return False
+
+    attacker_counts = {dict(leaves(tables)).get("devices.byzantine") for tables in labels.values()}
+    switches_off = 0 in attacker_counts and len(attacker_counts) == 2
+    return "attack" in changed_keys or switches_off
 
 
 def _ends(experiments: Mapping[str, Tables]) -> set[str]:
     """The labels with the smallest or largest value of any number that the axis varies."""
-    numbers: dict[str, dict[str, float]] = {}
+    numbers: dict[str, dict[str, float]] = {}  # by key and label
     for label, tables in experiments.items():
         for key, number in leaves(tables):
-            if type(number) in (int, float):
+            if type(number) in (int, float):  # isinstance would accept booleans
                 numbers.setdefault(key, {})[label] = number
-    ends = set()
-    for own in numbers.values():
-        if (low := min(own.values())) < (high := max(own.values())):
-            ends |= {label for label, number in own.items() if number in (low, high)}
+
+    ends: set[str] = set()
+    for by_label in numbers.values():
+        low, high = min(by_label.values()), max(by_label.values())
+        if low < high:
+            ends.update(label for label, number in by_label.items() if number in (low, high))
     return ends

@@ -31,7 +31,7 @@ from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
-from comlad_lab.study._simulator import read_variant
+from comlad_lab.study._simulator import Simulator, read_variant
 from comlad_server.result_files import versions
 
 
@@ -44,18 +44,21 @@ class RunJob:
     tables: Mapping[str, Any]
     directory: Path  # the base of relative paths in `tables`
     engine: str
-    data: str | None = None
+    data: str | None = None  # the source of the devices' local data
     out: Path | None = None  # where a networked run keeps its files, if at all
     report: bool = False
 
     def prepare(self) -> Prepared:
         """Load the data; raises ConfigError if the run cannot start."""
-        prepared = prepare(read_variant(self.tables, self.directory, self.engine)[0])
+        experiment, _ = read_variant(self.tables, self.directory, self.engine)
+        prepared = prepare(experiment)
         if self.data is not None:
             prepared = with_local_data(prepared, self.data, report=self.report)
+
         prepared.check_device_data()
         prepared.check_weights()
-        if (network := prepared.experiment.network) is not None:
+        network = prepared.experiment.network
+        if network is not None:
             network.links(prepared.experiment.devices.count)  # reads the traces
         return prepared
 
@@ -68,45 +71,59 @@ _MAIN_LOCK = Lock()
 def compute(job: RunJob) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
-        experiment, simulator = read_variant(job.tables, job.directory, job.engine)
-        key = result_key(experiment, job.engine, job.data, simulator=simulator, report=job.report)
-        if key != job.key:
-            return RunResult(failure="an input file or comlad itself changed since the study began")
-        prepared = job.prepare()
-        if job.engine == "processes":
-            result = _run_networked(prepared, job)
-        else:
-            # A worker that is terminated must stop its scripts first.
-            signals = interrupt_on_signals() if experiment.uses_scripts else nullcontext()
-            # The number of BLAS threads affects rounding.
-            with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
-                if simulator is None:
-                    result = _simulate(prepared)
-                else:
-                    libraries = {**versions(), "numpy": np.__version__}
-                    result = replace(simulator(prepared), versions=libraries)
-        if prepared.experiment.uses_scripts and not (result.metrics or result.failure):
-            fix = "call round.report() in the script, or set problem.evaluate"
-            return RunResult(failure=f"the run has no metric to compare; {fix}")
-        shown = experiment_warnings(prepared.experiment)  # already printed by the runner
-        warnings = [w for w in (*run_warnings(prepared), *result.warnings) if w not in shown]
-        return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
+        return _compute(job)
     except ComladError as error:
         return RunResult(failure=str(error))
     except Exception as error:  # for example from a custom aggregator
         return RunResult(failure=describe_exception(error))
 
 
+def _compute(job: RunJob) -> RunResult:
+    experiment, simulator = read_variant(job.tables, job.directory, job.engine)
+    key = result_key(experiment, job.engine, job.data, simulator=simulator, report=job.report)
+    if key != job.key:
+        return RunResult(failure="an input file or comlad itself changed since the study began")
+
+    prepared = job.prepare()
+    if job.engine == "processes":
+        result = _run_networked(prepared, job)
+    else:
+        result = _run_in_process(prepared, simulator)
+
+    has_outcome = bool(result.metrics or result.failure)
+    if prepared.experiment.uses_scripts and not has_outcome:
+        fix = "call round.report() in the script, or set problem.evaluate"
+        return RunResult(failure=f"the run has no metric to compare; {fix}")
+
+    logged_by_runner = experiment_warnings(prepared.experiment)
+    warnings = [*run_warnings(prepared), *result.warnings]
+    new_warnings = [warning for warning in warnings if warning not in logged_by_runner]
+    return replace(result, bits=_payload_bits(prepared, result), warnings=new_warnings)
+
+
 def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
     """`RunResult.bits`: per model parameter, even if the coding makes the vectors longer."""
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
-    dimension = prepared.objective.dimension
-    compressor = prepared.experiment.compressor
+
     sent = result.per_round(8 * result.bytes["up"]["payload"])
-    if not isinstance(compressor, HasErrorBounds):
-        return sent / dimension, math.nan
-    return sent / dimension, compressor.payload_bits(prepared.method.width) / dimension
+    bound = math.nan
+    compressor = prepared.experiment.compressor
+    if isinstance(compressor, HasErrorBounds):
+        bound = compressor.payload_bits(prepared.method.width)
+
+    dimension = prepared.objective.dimension
+    return sent / dimension, bound / dimension
+
+
+def _run_in_process(prepared: Prepared, simulator: Simulator | None) -> RunResult:
+    # A worker that is terminated must stop its scripts first.
+    signals = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
+    # The number of BLAS threads affects rounding.
+    with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
+        if simulator is None:
+            return _simulate(prepared)
+        return replace(simulator(prepared), versions={**versions(), "numpy": np.__version__})
 
 
 def _simulate(prepared: Prepared) -> RunResult:
@@ -130,10 +147,12 @@ def _run_networked(prepared: Prepared, job: RunJob) -> RunResult:
         directory = job.out or Path(scratch)
         # Overwriting is safe: a job runs only if it has no stored result.
         run_prepared(prepared, directory, RunSettings("processes", overwrite=True, strict=True))
-        return read_run(directory)[1]
+        _, result = read_run(directory)
+        return result
 
 
 def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:
+    """Submit all jobs, and yield each with its result in the order in which they finish."""
     futures = {submit(job): job for job in jobs}
     for future in as_completed(futures):
         try:
@@ -152,21 +171,26 @@ def worker_processes(count: int) -> Iterator[Submit]:
     """
     cores = usable_cores()
     is_terminated = Event()
-    shares = iter([cores[i::count] or [cores[i % len(cores)]] for i in range(count)])
+    core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
     foreign = set(multiprocessing.active_children())  # started by the calling program
-    own = local()  # each thread drives one process
+    per_thread = local()  # each thread drives one process
 
     def new_pool() -> None:
-        own.cores = getattr(own, "cores", None) or next(shares)
-        context = multiprocessing.get_context("spawn")  # threads do not survive a fork
-        own.pool = ProcessPoolExecutor(1, context, _set_up_worker, (own.cores,))
-        pools.enter_context(own.pool)
+        if not hasattr(per_thread, "cores"):
+            per_thread.cores = next(core_shares)
+        per_thread.pool = ProcessPoolExecutor(
+            max_workers=1,
+            mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork
+            initializer=_set_up_worker,
+            initargs=(per_thread.cores,),
+        )
+        pools.enter_context(per_thread.pool)
 
     def compute_in_process(job: RunJob) -> RunResult:
-        for _ in range(2):
+        for _attempt in range(2):
             try:
                 with _main_hidden():  # the first job of a pool starts its process
-                    future: Future[RunResult] = own.pool.submit(compute, job)
+                    future: Future[RunResult] = per_thread.pool.submit(compute, job)
                 return future.result()
             except BrokenProcessPool:
                 if is_terminated.is_set():
@@ -185,6 +209,13 @@ def worker_processes(count: int) -> Iterator[Submit]:
             raise
         finally:
             threads.shutdown(cancel_futures=True)
+
+
+def _core_share(cores: Sequence[int], worker: int, workers: int) -> Sequence[int]:
+    """The cores of one worker; if there are more workers than cores, workers share them."""
+    if worker < len(cores):
+        return cores[worker::workers]
+    return [cores[worker % len(cores)]]
 
 
 @contextmanager
@@ -223,6 +254,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
     if scheme != "dask" or ":" not in scheduler:
         raise invalid("--on", address, "must have the form dask://HOST:PORT")
     require_packages("--on", "distributed", key="--on")
+
     from distributed import Client
 
     try:

@@ -15,14 +15,18 @@ from comlad_lab.study._command import finish_study
 
 
 def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
+    """Run the study that `bandwidth_study` builds from the options, and print its report."""
     study = bandwidth_study(**options)
     try:
-        finish_study(study, RunOptions(), out, as_json, "comlad bandwidth").log_warnings()
+        results = finish_study(
+            study, RunOptions(), out, as_json=as_json, command="comlad bandwidth"
+        )
     except ConfigError as error:
         if error.key != "table.value" or options.get("accuracy") is None:
             raise
         message = "--accuracy requires a problem that has an accuracy; pass a loss with --target"
         raise ConfigError(message, key="--accuracy", code="conflict") from error
+    results.log_warnings()
 
 
 def bandwidth_study(
@@ -37,59 +41,94 @@ def bandwidth_study(
     rounds: int | None = None,
     seed: int | None = None,
 ) -> Study:
-    down = [] if downlink is None else [f"downlink={downlink}"]
-    rates = [",".join([f"uplink={x}", *down]) for x in (uplink or "").split(",")]
-    links = [*links, *(down if uplink is None else rates)]
-    require(len({*links}) == len(links), "--link", links, "must not repeat a link")
-    require(target is None or math.isfinite(target), "--target", target, "must be a finite number")
-    require(accuracy is None or 0 < accuracy <= 1, "--accuracy", accuracy, "must be in (0, 1]")
-    goals = {name: x for name, x in (("accuracy", accuracy), ("loss", target)) if x is not None}
-    if len(goals) > 1:
-        raise ConfigError("pass either --accuracy or --target", key="--target", code="conflict")
-    if loopback and (links or goals):
+    """Adapt the built-in study to the options of `comlad bandwidth`.
+
+    Args:
+        files: Experiment files that replace the built-in methods.
+        links: Each is a profile, comma-separated keys of [network], or a TOML file with that table.
+        uplink: Comma-separated rates, each of which adds a link.
+        downlink: The downlink rate of those links; without `uplink`, it adds one link.
+        loopback: Compare only bytes, without emulated links.
+        accuracy: The accuracy to reach, in (0, 1].
+        target: The loss to reach. Without either goal, custom experiments are compared at the
+            best value that all of them reach.
+    """
+    links = [*links, *_links_of_rates(uplink, downlink)]
+    require(len(set(links)) == len(links), "--link", links, "must not repeat a link")
+    metric, goal = _goal(accuracy, loss=target)
+    has_goal = goal is not None
+    if loopback and (links or has_goal):
         message = "--loopback only compares bytes; it cannot be combined with links or a target"
         raise ConfigError(message, key="--loopback", code="conflict")
-    changes = Changes([] if rounds is None else [f"rounds={rounds}"], seed=seed)
+
+    assignments = [] if rounds is None else [f"rounds={rounds}"]
+    changes = Changes(assignments, seed=seed)
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
+
     axes = dict(study.axes)
-    tables = study.tables
     if files:
-        methods, seeds = _methods(files, changes)
+        methods, common_seed = _methods(files, changes)
         axes["method"] = methods
-        study = replace(study, experiment={}, text="", title="Bandwidth", seeds=seeds, curves=())
-        own = [method.pop("network", None) for method in methods.values()]
-        if not (loopback or links) and any(table is not None for table in own):
-            if any(table != own[0] for table in own):
+        study = replace(
+            study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
+        )
+        networks = [method.pop("network", None) for method in methods.values()]
+        has_network = any(network is not None for network in networks)
+        if has_network and not loopback and not links:
+            if any(network != networks[0] for network in networks):
                 message = "the experiments have different [network] tables; choose one with --link"
                 raise ConfigError(message, key="network", code="mismatch")
-            axes["link"] = {"[network]": {"network": own[0]}}
+            axes["link"] = {"[network]": {"network": networks[0]}}
     if links:
         axes["link"] = {link: {"network": _network(link)} for link in links}
-    if (files or goals) and not loopback:
-        value = next(iter(goals), None)
-        goal: Any = goals[value] if value else "common"
-        tables = tuple(replace(table, value=value, target=goal) for table in tables)
+
+    tables = study.tables
+    if (files or has_goal) and not loopback:
+        table_target: Any = goal if has_goal else "common"
+        tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
     return replace(study, axes=axes, tables=tables)
 
 
+def _links_of_rates(uplink: str | None, downlink: str | None) -> list[str]:
+    """Translate --uplink and --downlink to values of --link."""
+    if uplink is None:
+        return [] if downlink is None else [f"downlink={downlink}"]
+    suffix = "" if downlink is None else f",downlink={downlink}"
+    return [f"uplink={rate}{suffix}" for rate in uplink.split(",")]
+
+
+def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float | None]:
+    """The metric and the value that the runs should reach; both are None without a goal."""
+    require(loss is None or math.isfinite(loss), "--target", loss, "must be a finite number")
+    require(accuracy is None or 0 < accuracy <= 1, "--accuracy", accuracy, "must be in (0, 1]")
+    if accuracy is not None and loss is not None:
+        raise ConfigError("pass either --accuracy or --target", key="--target", code="conflict")
+
+    if accuracy is not None:
+        return "accuracy", accuracy
+    if loss is not None:
+        return "loss", loss
+    return None, None
+
+
 def _network(link: str) -> dict[str, Any]:
+    """The [network] table for a value of --link."""
     with error_context("--link"):
         if link.endswith(".toml"):
             table = read_toml(Path(link)).get("network")
             directory = Path(link).parent
             require(isinstance(table, dict), "file", link, "must have a [network] table")
         else:
-            keys = [part if "=" in part else f"profile={part}" for part in link.split(",")]
-            is_one = len({key.partition("=")[0] for key in keys}) == len(keys)
-            require(is_one, "value", link, "must set each key once", "repeat --link for each link")
-            table = with_assignments({}, keys)
+            assignments = [part if "=" in part else f"profile={part}" for part in link.split(",")]
+            keys = {assignment.partition("=")[0] for assignment in assignments}
+            hint = "repeat --link for each link"
+            require(len(keys) == len(assignments), "value", link, "must set each key once", hint)
+            table = with_assignments({}, assignments)
             directory = Path()
         return Network.from_table(table or {}, directory).to_table()
 
 
-def _methods(
-    files: Sequence[Path], changes: Changes
-) -> tuple[dict[str, dict[str, Any]], tuple[int]]:
+def _methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
     """The experiments in the files by name, and their common seed."""
     methods: dict[str, dict[str, Any]] = {}
     seeds = {}
@@ -97,14 +136,16 @@ def _methods(
         tables = write_experiment(read_experiment_file(path, changes.assignments))
         name = tables.pop("name")
         seeds[path] = tables.pop("seed")
-        name = str(path) if name in methods else name
-        if name in methods:
+
+        label = str(path) if name in methods else name
+        if label in methods:
             raise ConfigError(f"{path} is listed more than once", code="conflict")
-        methods[name] = tables
+        methods[label] = tables
+
     if changes.seed is not None:
-        return methods, (changes.seed,)
-    if len({*seeds.values()}) > 1:
-        found = ", ".join(f"{path}: {seed}" for path, seed in seeds.items())
-        message = f"the experiments have different seeds ({found}); choose one with --seed"
+        return methods, changes.seed
+    if len(set(seeds.values())) > 1:
+        listing = ", ".join(f"{path}: {seed}" for path, seed in seeds.items())
+        message = f"the experiments have different seeds ({listing}); choose one with --seed"
         raise ConfigError(message, key="seed", code="mismatch")
-    return methods, (seeds[files[0]],)
+    return methods, seeds[files[0]]

@@ -13,21 +13,27 @@ from comlad_server.dashboard import write_dashboard
 
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
+    """Run the demo study; with `dashboard`, show its runs live and save the dashboard in `out`."""
     require_posix("comlad demo", "run comlad study demo.toml --engine inprocess instead")
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
     study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True)
+
     if not as_json:
-        text = f"{' '.join(study.text.split())} {rounds} rounds per method, seed {seed}."
+        introduction = " ".join(study.text.split())
+        text = f"{introduction} {rounds} rounds per method, seed {seed}."
         print(f"{fill(text, 80)}\n", flush=True)
     if as_json or not dashboard:
-        finish_study(study, options, out, as_json, "comlad demo")
+        finish_study(study, options, out, as_json=as_json, command="comlad demo")
         return
-    page = local_dashboard()
-    with page.served(None, out):
-        print(f"Watch the runs at {page.url}\n", flush=True)
-        finish_study(study, options, out, as_json, "comlad demo")
+
+    live_dashboard = local_dashboard()
+    with live_dashboard.served(None, out):
+        print(f"Watch the runs at {live_dashboard.url}\n", flush=True)
+        finish_study(study, options, out, as_json=as_json, command="comlad demo")
+
     jobs = Runner(study, out, options).jobs
-    if runs := [job.out for job in jobs if job.out and (job.out / "summary.json").exists()]:
-        *others, best = runs
+    runs = [job.out for job in jobs if job.out and (job.out / "summary.json").exists()]
+    if runs:
+        *others, best = runs  # demo.toml lists the best method last
         print(f"dashboard saved as {write_dashboard(best, *others, out=out)}")

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Sequence
 from itertools import product
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +17,7 @@ _SGDM = "Byz-EF21-SGDM"
 _NAIVE = "naive SGD"
 _ATTACKS = ("SF", "LF", "IPM", "ALIE")
 _MAIN = ("SF", "ALIE")  # the attacks of the claims that do not cover all four
-_WITHIN = 0.1
+_WITHIN = 0.1  # a run has converged if ‖∇F‖² falls to this fraction of its initial value
 
 _ROUNDS = (200, 400, 800, 1600)
 # The exponents in the paper's abstract.
@@ -28,6 +29,7 @@ _WHY_NOT = (
     "optimum."
 )
 
+# Linear convergence: the minimum R² of the fitted line, and the relative loss to reach.
 _STRAIGHT = 0.95
 _FALL = 1e-3
 
@@ -41,7 +43,7 @@ _NOISE_TOO = (
 
 def final_gradient(run: RunResult) -> float:
     """Mean ‖∇F‖² over the last fifth of the rounds."""
-    return float((run.values("gradient_norm", 0.8) ** 2).mean())
+    return float((run.values("gradient_norm", start=0.8) ** 2).mean())
 
 
 def log_final_gradient(run: RunResult) -> float:
@@ -55,29 +57,36 @@ def _relative_gradient(run: RunResult) -> float:
 
 def _growth(run: RunResult) -> float:
     """The mean loss over the last fifth of the rounds, divided by the mean from T/10 to 3T/10."""
-    return float(run.values("loss", 0.8).mean() / run.values("loss", 0.1, 0.3).mean())
+    final = run.values("loss", start=0.8).mean()
+    early = run.values("loss", start=0.1, end=0.3).mean()
+    return float(final / early)
 
 
 def claims(results: StudyResults) -> Iterator[Claim]:
     """The paper's claims about attacks. Where it gives no criterion, we state our own."""
     if "rule" in results.study.axes:  # only in the extended study
         results = results.where(rule="CWTM")
+
     # Measured per run, so that the values are infinite for a run that diverged.
     relative = results.each(_relative_gradient)
     growth = results.each(_growth)
     for name in (_DM21, _VR):
-        ratios = {f"final / initial ‖∇F‖² under {x}": relative[x, name] for x in _ATTACKS}
         yield Claim(
             f"{name} converges to a neighborhood under every attack (criterion: the final ‖∇F‖² "
             f"is less than {_WITHIN:g} times the initial one)",
-            *(Comparison(what, ratio, _WITHIN) for what, ratio in ratios.items()),
+            *(
+                Comparison(f"final / initial ‖∇F‖² under {attack}", relative[attack, name], _WITHIN)
+                for attack in _ATTACKS
+            ),
         )
+
     worst = np.min([1 / relative[attack, _NAIVE] for attack in _ATTACKS], axis=0)
     yield Claim(
         f"{_NAIVE} fails to converge under some attack (criterion: under the worst one, the final "
         f"‖∇F‖² is more than {_WITHIN:g} times the initial one)",
         Comparison("initial / final ‖∇F‖² under the worst attack", worst, 1 / _WITHIN),
     )
+
     early = "loss between T/10 and 3T/10"
     for attack in _MAIN:
         yield Claim(
@@ -107,56 +116,76 @@ def claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def _compared(results: StudyResults, one: str, other: str) -> Comparison:
-    logarithm = results.each(log_final_gradient)
-    differences = {name: logarithm[name, one] - logarithm[name, other] for name in _ATTACKS}
-    parts = ", ".join(f"{name} {math.exp(of.mean()):.2f}" for name, of in differences.items())
-    values = np.exp(np.mean(list(differences.values()), axis=0))
-    return Comparison(f"‖∇F‖² of {one} / {other} ({parts})", values)
+    """The ratio of two methods' final ‖∇F‖², as a geometric mean over the attacks."""
+    logarithms = results.each(log_final_gradient)
+    log_ratios = {
+        attack: logarithms[attack, one] - logarithms[attack, other] for attack in _ATTACKS
+    }
+    by_attack = ", ".join(
+        f"{attack} {math.exp(log_ratio.mean()):.2f}" for attack, log_ratio in log_ratios.items()
+    )
+    geometric_means = np.exp(np.mean(list(log_ratios.values()), axis=0))
+    return Comparison(f"‖∇F‖² of {one} / {other} ({by_attack})", geometric_means)
 
 
 def batch_claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims that compare one sample per round with full gradients."""
     final = results.each(final_gradient)
-    ratio = {x: final[x, "b = 1"] / final[x, "all samples"] for x in (_DM21, _VR, "Byz-EF21-SGD")}
+
+    def ratio(name: str) -> NDArray[np.float64]:
+        return final[name, "b = 1"] / final[name, "all samples"]
+
     yield Claim(
         "No large batch is needed (criterion: with one sample per round the final ‖∇F‖² is at most "
         "twice that with all samples)",
-        *(Comparison(f"‖∇F‖² of {x}, b = 1 / all samples", ratio[x], 2.0) for x in (_DM21, _VR)),
+        *(
+            Comparison(f"‖∇F‖² of {name}, b = 1 / all samples", ratio(name), limit=2.0)
+            for name in (_DM21, _VR)
+        ),
     )
     yield Claim(
         "Ours: momentum enables small batches (criterion: without it, in Byz-EF21-SGD, the final "
         "‖∇F‖² with one sample is more than 10 times that with all samples)",
-        Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio["Byz-EF21-SGD"], 0.1),
+        Comparison("‖∇F‖² of Byz-EF21-SGD, all samples / b = 1", 1 / ratio("Byz-EF21-SGD"), 0.1),
     )
 
 
 def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims about Byzantine devices that are redrawn in every round."""
     final = results.each(final_gradient)
     lad = "Com-LAD, d = 3"
-    both = ("Byz-DM21 + LAD, d = 1", "Byz-DM21 + LAD, d = 3")
+    combined = "Byz-DM21 + LAD, d = 3"
+    stateful = ("Byz-DM21 + LAD, d = 1", combined)
 
-    def larger(name: str, attack: str) -> NDArray[np.float64]:
+    def increase(name: str, attack: str) -> NDArray[np.float64]:
         return final[name, attack, "redrawn"] / final[name, attack, "fixed"]
 
     def gain(attack: str, devices: str) -> Comparison:
-        ratio = final[both[1], attack, devices] / final[lad, attack, devices]
-        return Comparison(f"‖∇F‖² of {both[1]} / {lad}, {attack}, {devices}", ratio)
+        ratio = final[combined, attack, devices] / final[lad, attack, devices]
+        return Comparison(f"‖∇F‖² of {combined} / {lad}, {attack}, {devices}", ratio)
 
     for attack in _MAIN:
         yield Claim(
             "LAD paper: methods that use history suffer if the Byzantine devices are redrawn every "
             f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 + LAD is larger than with "
             "fixed Byzantine devices)",
-            *(Comparison(f"‖∇F‖² of {x}, fixed / redrawn", 1 / larger(x, attack)) for x in both),
+            *(
+                Comparison(f"‖∇F‖² of {name}, fixed / redrawn", 1 / increase(name, attack))
+                for name in stateful
+            ),
         )
     yield Claim(
         "LAD paper: LAD, which has no state, is not affected (criterion: the final ‖∇F‖² is at "
         "most 25 % larger under either attack)",
-        *(Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {x}", larger(lad, x), 1.25) for x in _MAIN),
+        *(
+            Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {attack}", increase(lad, attack), 1.25)
+            for attack in _MAIN
+        ),
     )
     yield Claim(
         "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with redrawn "
-        f"Byzantine devices (criterion: smaller final ‖∇F‖² of {both[1]} than of {lad})",
-        *(gain(attack, devices) for attack in _MAIN for devices in ("fixed", "redrawn")),
+        f"Byzantine devices (criterion: smaller final ‖∇F‖² of {combined} than of {lad})",
+        *(gain(attack, devices) for attack, devices in product(_MAIN, ("fixed", "redrawn"))),
     )
 
 
@@ -166,18 +195,21 @@ def root_mean_gradient(run: RunResult) -> float:
 
 
 def rate_claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims about the number of rounds T that is needed to reach a given ε."""
     epsilon = results.each(root_mean_gradient)
     for regime in ("λ = 0.1", "λ = 0.00056"):
-        reached = {}
+        reached = {}  # ε by method, of shape (values of T, seeds)
         for name, exponent in _EXPONENTS.items():
-            reached[name] = np.array([epsilon[f"{name}, {regime}, T = {x}"] for x in _ROUNDS])
-            slopes = np.array([_power(own, _ROUNDS) for own in reached[name].T])
+            labels = [f"{name}, {regime}, T = {rounds}" for rounds in _ROUNDS]
+            reached[name] = np.array([epsilon[label] for label in labels])
+            slopes = np.array([_power(one_seed, _ROUNDS) for one_seed in reached[name].T])
             what = f"deviation of the fitted slope ({slopes.mean():.2f})"
             yield Claim(
                 f"{name} reaches ε in O(ε^{exponent:g}) rounds, {regime} (criterion: the slope of "
                 f"log T against log ε is off by less than {_TOLERANCE:g})",
-                Comparison(what, np.abs(slopes - exponent), _TOLERANCE, _WHY_NOT),
+                Comparison(what, np.abs(slopes - exponent), limit=_TOLERANCE, reason=_WHY_NOT),
             )
+
         ratios = reached[_VR] / reached[_DM21]
         trend = ratios[-1] / ratios[-2]
         yield Claim(
@@ -189,7 +221,7 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def _power(x: NDArray[np.float64], y: Sequence[float] | NDArray[np.float64]) -> float:
-    """The exponent of a power law fitted to points."""
+    """The exponent p of the power law y = c·x^p that fits the points best."""
     return float(linregress(np.log(x), np.log(y)).slope)
 
 
@@ -200,37 +232,46 @@ def smallest_relative_loss(run: RunResult) -> float:
 
 def rate(run: RunResult) -> float:
     """The per-round factor F(x_{t+1}) / F(x_t) of a line fitted to log F."""
-    return math.exp(_line(run)[0])
+    return math.exp(_line(run).slope)
 
 
 def straightness(run: RunResult) -> float:
     """R² of the line fitted to log F."""
-    return _line(run)[1]
+    return _line(run).r2
 
 
-def _line(run: RunResult) -> tuple[float, float, float]:
-    """Fit a line to log F(x_t) until F is twice its minimum; NaN if the loss hardly falls.
+class _LineFit(NamedTuple):
+    slope: float
+    r2: float
+    slope_ratio: float  # the slope of the second half, divided by that of the first half
 
-    Returns the slope, R², and the ratio of the second half's slope to the first half's.
-    """
+
+def _line(run: RunResult) -> _LineFit:
+    """Fit a line to log F(x_t) until F is twice its minimum; NaN if the loss hardly falls."""
     losses = np.array(run.metrics["loss"])
-    rounds = np.array(run.rounds)
-    end = int(np.flatnonzero(losses <= 2 * losses.min())[0]) + 1
+    near_minimum = np.flatnonzero(losses <= 2 * losses.min())
+    end = int(near_minimum[0]) + 1
     start = end // 10  # skip the warm-up of the momentum
     if end - start < 6:
-        return math.nan, math.nan, math.nan
-    x = rounds[start:end]
-    y = np.log(losses[start:end])
-    middle = len(x) // 2
-    first = linregress(x[:middle], y[:middle])
-    second = linregress(x[middle:], y[middle:])
-    whole = linregress(x, y)
-    return float(whole.slope), float(whole.rvalue**2), float(second.slope / first.slope)
+        return _LineFit(math.nan, math.nan, math.nan)
+
+    rounds = np.array(run.rounds)[start:end]
+    log_losses = np.log(losses[start:end])
+    middle = len(rounds) // 2
+    first = linregress(rounds[:middle], log_losses[:middle])
+    second = linregress(rounds[middle:], log_losses[middle:])
+    whole = linregress(rounds, log_losses)
+    return _LineFit(
+        slope=float(whole.slope),
+        r2=float(whole.rvalue**2),
+        slope_ratio=float(second.slope / first.slope),
+    )
 
 
 def linear_claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims about linear convergence under the Polyak-Łojasiewicz condition."""
     r2 = results.each(straightness)
-    halves = results.each(lambda run: _line(run)[2])
+    halves = results.each(lambda run: _line(run).slope_ratio)
     falls = results.each(smallest_relative_loss)
     for name in (_DM21, _VR):
         yield Claim(
@@ -244,10 +285,12 @@ def linear_claims(results: StudyResults) -> Iterator[Claim]:
 
 
 def variance_claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims about the effect of the momentum η and of variance reduction."""
     error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
+    # Both arrays have the shape (momenta, seeds).
     dm21 = np.array([error["IID", _DM21, f"η = {eta:g}"] for eta in _MOMENTA])
     vr = np.array([error["IID", _VR, f"η = {eta:g}"] for eta in _MOMENTA])
-    slopes = np.array([_power(np.array(_MOMENTA), own) for own in vr.T])
+    slopes = np.array([_power(np.array(_MOMENTA), one_seed) for one_seed in vr.T])
     yield Claim(
         f"On IID data, the estimation error of {_VR} is proportional to η "
         "(criterion: slope of log error against log η above 0.7)",
@@ -258,15 +301,17 @@ def variance_claims(results: StudyResults) -> Iterator[Claim]:
         "momentum lags behind the model",
         Comparison(f"error of {_VR} / {_DM21}", vr[-1] / dm21[-1]),
     )
+
     final = results.each(final_gradient)
-    names = _DM21, _VR, f"{_DM21}, all samples"
-    one, other, whole = (final["one class per device", name, _FLOOR] for name in names)
+    plain = final["one class per device", _DM21, _FLOOR]
+    reduced = final["one class per device", _VR, _FLOOR]
+    noise_free = final["one class per device", f"{_DM21}, all samples", _FLOOR]
     yield Claim(
         "Ours: on heterogeneous data the final error is due to heterogeneity, which variance "
         f"reduction does not lower (criterion: at {_FLOOR} and with one class per device, the "
         "final ‖∇F‖² is at most a third larger than with all samples, and the methods differ by "
         "at most a third)",
-        Comparison(f"‖∇F‖² of {_DM21}, b = 1 / all samples", one / whole, 4 / 3, _NOISE_TOO),
-        Comparison(f"‖∇F‖² of {_VR} / {_DM21}", other / one, 4 / 3),
-        Comparison(f"‖∇F‖² of {_DM21} / {_VR}", one / other, 4 / 3),
+        Comparison(f"‖∇F‖² of {_DM21}, b = 1 / all samples", plain / noise_free, 4 / 3, _NOISE_TOO),
+        Comparison(f"‖∇F‖² of {_VR} / {_DM21}", reduced / plain, 4 / 3),
+        Comparison(f"‖∇F‖² of {_DM21} / {_VR}", plain / reduced, 4 / 3),
     )

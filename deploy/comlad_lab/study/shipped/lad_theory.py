@@ -47,10 +47,12 @@ class Bounds:
     @property
     def margin(self) -> float:
         """1/N − √(κ κ2), which the theorem requires to be positive."""
-        return 1 / self.devices - math.sqrt(self.kappa * self.constants[1])
+        _, kappa2 = self.constants
+        return 1 / self.devices - math.sqrt(self.kappa * kappa2)
 
     @property
     def applies(self) -> bool:
+        """True if the condition of the theorem holds."""
         return self.margin > 0
 
     def error_order(self) -> float:
@@ -110,7 +112,9 @@ class Fact(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TheoryFigure:
-    key: str
+    """A plot of the error term (33) over one parameter, with the paper's claims about it."""
+
+    key: str  # "fig2" or "fig3"
     title: str
     setting: str
     axis: str  # the label of the x axis
@@ -122,9 +126,11 @@ class TheoryFigure:
 
 
 def fig2() -> TheoryFigure:
+    """Figure 2: the error term for δ from 0 to 5."""
     bounds = [replace(_PAPER, delta=step / 20) for step in range(101)]
     errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
-    feasible = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
+    falls = _falls("The error term falls as δ falls", symbol="δ", errors=errors, quoted=(5, 0.5, 0))
+    largest_delta = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
     return TheoryFigure(
         key="fig2",
         title="The error term grows with the strength of compression",
@@ -133,19 +139,22 @@ def fig2() -> TheoryFigure:
         variable="delta",
         bounds=bounds,
         shown=[0, 0.5, 1, 2, 3, 4, 5],
-        facts=[_falls("The error term falls as δ falls", "δ", errors, (5, 0.5, 0)), _overhead()],
+        facts=[falls, _overhead()],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
-            f"only for δ below {feasible:.3g}. For larger δ there is no guarantee, which does "
+            f"only for δ below {largest_delta:.3g}. For larger δ there is no guarantee, which does "
             "not mean that training fails."
         ],
     )
 
 
 def fig3() -> TheoryFigure:
+    """Figure 3: the error term for d from 1 to N."""
     bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
     errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
-    falls = _falls("The error term falls as d grows", "d", errors, (1, 20, 100))
+    falls = _falls(
+        "The error term falls as d grows", symbol="d", errors=errors, quoted=(1, 20, 100)
+    )
     feasible = sum(bound.applies for bound in bounds)
     return TheoryFigure(
         key="fig3",
@@ -169,6 +178,7 @@ def fig3() -> TheoryFigure:
 
 
 def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
+    """The rows of results.csv, one per point of the figure."""
     return [
         {
             figure.variable: getattr(bound, figure.variable),
@@ -184,56 +194,78 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
 
 def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
     """Write the plot, its numbers and its page; return the results as JSON."""
-    title = f"Figure {figure.key[-1]}: {figure.title}"
+    title = f"Figure {figure.key.removeprefix('fig')}: {figure.title}"
     formula = f"Formula {figure.setting}."
     write_file(out / "results.csv", to_csv(rows(figure)))
+
     plot = _draw(figure)
     plot.add_heading(title, formula)
     plot.write(out / "curves.png")
-    claims = [[x.claim, "yes" if x.holds else "**no**", x.measured] for x in figure.facts]
-    held = f"{sum(x.holds for x in figure.facts)} of {len(claims)} claims hold."
-    table = Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown()
-    blocks = [f"# {title}", formula, held, table, f"![{figure.title}](curves.png)", *figure.remarks]
+
+    claims = [
+        [fact.claim, "yes" if fact.holds else "**no**", fact.measured] for fact in figure.facts
+    ]
+    holding = [fact for fact in figure.facts if fact.holds]
+    blocks = [
+        f"# {title}",
+        formula,
+        f"{len(holding)} of {len(claims)} claims hold.",
+        Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown(),
+        f"![{figure.title}](curves.png)",
+        *figure.remarks,
+    ]
     write_file(out / f"{figure.key}.md", "\n\n".join(blocks) + "\n")
-    for fact in () if is_quiet else figure.facts:
-        print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
+
+    if not is_quiet:
+        for fact in figure.facts:
+            print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
     return {"figure": figure.key, "claims": [fact._asdict() for fact in figure.facts]}
 
 
 def _draw(figure: TheoryFigure) -> StyledFigure:
-    values, errors = np.array([(row[figure.variable], row["error"]) for row in rows(figure)]).T
+    values = np.array([getattr(bound, figure.variable) for bound in figure.bounds], float)
+    errors = np.array([bound.error_order() for bound in figure.bounds])
     marked = np.isin(values, figure.shown)
     color = COLORS[3]
-    offset = 5, -13 if errors[-1] > errors[0] else 5  # labels on the concave side
+    is_rising = errors[-1] > errors[0]
+    offset = (5, -13) if is_rising else (5, 5)  # labels on the concave side
+
     with drawing(7.2, 3.8) as plot:
         axes = plot.add_subplot(xlabel=figure.axis, ylabel="error term (33), κ₁√κ / √κ₂")
         axes.plot(values, errors, "o-", color=color, markevery=marked, clip_on=False)
-        for point in zip(values[marked], errors[marked], strict=True):
-            axes.annotate(f"{point[1]:.0f}", point, offset, textcoords="offset points", color=color)
+        for value, error in zip(values[marked], errors[marked], strict=True):
+            axes.annotate(
+                f"{error:.0f}",
+                (value, error),
+                xytext=offset,
+                textcoords="offset points",
+                color=color,
+            )
         axes.set(xlim=(0, max(values)), ylim=(0, None))
     return plot
 
 
 def _falls(claim: str, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]) -> Fact:
+    """Check that the errors decrease in their given order, and quote them at some points."""
     holds = _decreases(errors.values())
-    points = ", ".join(f"{errors[x]:.4g} at {symbol} = {x:g}" for x in quoted)
+    points = ", ".join(f"{errors[point]:.4g} at {symbol} = {point:g}" for point in quoted)
     return Fact(claim, holds, f"{points}; monotone: {'yes' if holds else 'no'}")
 
 
 def _overhead() -> Fact:
     """Bits per vector as a function of δ; random sparsification has δ = Q/Q̂ − 1."""
     bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 25, 20)}
+    points = [f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()]
     return Fact(
         "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
-        _decreases(bits.values()),
-        "Q = 100, float32 values, entropy of the indices: "
-        + ", ".join(f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()),
+        holds=_decreases(bits.values()),
+        measured=f"Q = 100, float32 values, entropy of the indices: {', '.join(points)}",
     )
 
 
 def _facts_without_compression() -> Iterator[Fact]:
-    errors = [replace(_PAPER, load=load).simplified_error() for load in _LOADS]
-    helped = [load for load in _LOADS if errors[load - 1] < _PAPER.baseline_error()]
+    errors = {load: replace(_PAPER, load=load).simplified_error() for load in _LOADS}
+    helped = [load for load, error in errors.items() if error < _PAPER.baseline_error()]
     yield Fact(
         "Without compression the error of LAD, (35), is below that of robust aggregation without "
         "redundancy, (36), for d ≥ 3",
@@ -243,12 +275,13 @@ def _facts_without_compression() -> Iterator[Fact]:
     )
     yield Fact(
         "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
-        _decreases(errors) and errors[-1] == 0,
-        f"{errors[0]:.4g} at d = 1, {errors[19]:.4g} at d = 20, {errors[-1]:g} at d = 100",
+        _decreases(errors.values()) and errors[100] == 0,
+        f"{errors[1]:.4g} at d = 1, {errors[20]:.4g} at d = 20, {errors[100]:g} at d = 100",
     )
 
 
 def _root(bound: Bounds) -> float:
+    """√(κ κ2)."""
     return 1 / bound.devices - bound.margin
 
 

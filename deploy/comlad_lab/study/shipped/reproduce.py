@@ -15,8 +15,10 @@ from comlad_lab.tables import Table
 _THEORY = {"fig2": fig2, "fig3": fig3}
 # The study files of each figure.
 _STUDIES: Mapping[str, Sequence[str]] = {
-    **{name: [name] for name in ("fig4", "fig5", "fig6")},
-    "dm21": ["dm21", *(f"dm21-{x}" for x in ("batches", "rates", "linear", "variance", "redrawn"))],
+    "fig4": ["fig4"],
+    "fig5": ["fig5"],
+    "fig6": ["fig6"],
+    "dm21": ["dm21", "dm21-batches", "dm21-rates", "dm21-linear", "dm21-variance", "dm21-redrawn"],
 }
 FIGURES = (*_THEORY, *_STUDIES)
 _INDEX = Path(__file__).with_name("reproduction.md.in")
@@ -33,53 +35,82 @@ def reproduce(
     full: bool,
     as_json: bool,
 ) -> None:
+    """Write a report for each figure, and an index page, to `out`.
+
+    Args:
+        figures: Names from `FIGURES`, or "all".
+        extras: Run fig6-extended.toml instead of fig6.toml.
+        full: Run dm21-extended.toml instead of dm21.toml.
+    """
+    known = [*FIGURES, "all"]
     for name in figures:
-        if name not in (*FIGURES, "all"):
-            raise unknown("figure", name, [*FIGURES, "all"])
-    changes = Changes(seeds=seeds)
+        if name not in known:
+            raise unknown("figure", name, known)
+    selected = [name for name in FIGURES if name in figures or "all" in figures]
+
+    assignments = []
     if rounds is not None:  # the studies that measure rates set their own rounds
         require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
-        changes = Changes([f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"], seeds)
-    options = RunOptions(jobs, hidden=as_json)
+        assignments = [f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"]
+    changes = Changes(assignments, seeds=seeds)
+    options = RunOptions(jobs=jobs, hidden=as_json)
+
     results = []
-    for name in (each for each in FIGURES if each in figures or "all" in figures):
+    for name in selected:
         if name in _THEORY:
-            results.append(write_theory(_THEORY[name](), out / name, is_quiet=as_json))
-        else:
-            files = study_files(name, is_extended={"fig6": extras, "dm21": full}.get(name, False))
-            studies = dict(_complete(file, changes, options, out) for file in files)
-            claims = [claim for study in studies.values() for claim in study.pop("claims")]
-            results.append({"figure": name, "claims": claims, "studies": studies})
+            figure = _THEORY[name]()
+            results.append(write_theory(figure, out / name, is_quiet=as_json))
+            continue
+
+        is_extended = (name == "fig6" and extras) or (name == "dm21" and full)
+        studies = {}
+        claims = []
+        for file in study_files(name, is_extended=is_extended):
+            study = _complete(file, changes, options, out)
+            claims += study.pop("claims")
+            studies[study["name"]] = study
+        results.append({"figure": name, "claims": claims, "studies": studies})
+
     write_file(out / "reproduction.md", index_page(out))
     print(json.dumps(results, indent=2) if as_json else out / "reproduction.md")
 
 
 def index_page(out: Path) -> str:
     """The page that links to the reports in `out`, including those from earlier calls."""
-    studies = (file.stem for x in _STUDIES for y in (False, True) for file in study_files(x, y))
+    names = list(_THEORY)
+    for figure in _STUDIES:
+        files = study_files(figure, is_extended=False) + study_files(figure, is_extended=True)
+        names += dict.fromkeys(file.stem for file in files)
+
     rows = []
-    for name in dict.fromkeys([*_THEORY, *studies]):
-        if (page := out / name / f"{name}.md").exists():
-            text = page.read_text("utf-8")
-            title = text.partition("\n")[0].removeprefix("# ")
-            held = re.findall(r"(?m)^(\d+ of \d+) claims hold", text) or ["–"]
-            paper = "LAD" if name.startswith("fig") else "Byz-DM21"
-            rows.append([paper, f"[{title}]({name}/{name}.md)", held[0]])
-    table = Table(["paper", "report", "claims that hold"], rows, 2).to_markdown()
-    return _INDEX.read_text("utf-8").format(table=table)
+    for name in names:
+        page = out / name / f"{name}.md"
+        if not page.exists():
+            continue
+        text = page.read_text("utf-8")
+        title = text.partition("\n")[0].removeprefix("# ")
+        summary = re.search(r"^(\d+ of \d+) claims hold", text, re.MULTILINE)
+        paper = "LAD" if name.startswith("fig") else "Byz-DM21"
+        rows.append([paper, f"[{title}]({name}/{name}.md)", summary[1] if summary else "–"])
+
+    table = Table(["paper", "report", "claims that hold"], rows, text_columns=2)
+    return _INDEX.read_text("utf-8").format(table=table.to_markdown())
 
 
 def study_files(figure: str, is_extended: bool) -> list[Path]:
+    """The study files of a figure; `is_extended` selects the larger version of the first."""
     first, *others = _STUDIES[figure]
-    return [study_file(name) for name in (f"{first}-extended" if is_extended else first, *others)]
+    if is_extended:
+        first = f"{first}-extended"
+    return [study_file(name) for name in (first, *others)]
 
 
-def _complete(file: Path, changes: Changes, options: RunOptions, out: Path) -> tuple[str, Any]:
-    """Complete a study and write its report; return its name and its results as JSON."""
+def _complete(file: Path, changes: Changes, options: RunOptions, out: Path) -> dict[str, Any]:
+    """Complete a study and write its report; return its results as JSON."""
     study = changes.read(file)
     directory = out / study.name
     report = Report(complete_study(study, directory, options), changes.command(file))
     report.write(directory)
     if not options.hidden:
         report.print(directory)
-    return study.name, report.to_json(curves=False)
+    return report.to_json(curves=False)
