@@ -20,7 +20,7 @@ _SPLITS = 100  # the maximum number of seeds
 # The Dirichlet α, which controls how much the hospitals differ in size and class balance.
 _ALPHAS = {"uneven": 1.0, "specialised": 0.3}
 
-Pair = tuple[NDArray[Any], NDArray[Any]]
+Pair = tuple[NDArray[Any], NDArray[Any]]  # features and labels
 
 
 @cache
@@ -52,13 +52,13 @@ def held_out() -> Pair:
 def _hospital(kind: str, device: int, seed: int) -> Pair:
     train = _split(kind, seed).train
     end = int(train["sizes"][: device + 1].sum())
-    own = slice(end - int(train["sizes"][device]), end)
-    return train["features"][own], train["labels"][own]
+    start = end - int(train["sizes"][device])
+    return train["features"][start:end], train["labels"][start:end]
 
 
 # Data functions take no arguments, so define one for each name that the study's `data` can produce.
-for _place in product(_ALPHAS, range(_HOSPITALS), range(_SPLITS)):
-    globals()["{}_{}_{}".format(*_place)] = partial(_hospital, *_place)
+for _kind, _device, _seed in product(_ALPHAS, range(_HOSPITALS), range(_SPLITS)):
+    globals()[f"{_kind}_{_device}_{_seed}"] = partial(_hospital, _kind, _device, _seed)
 
 
 @dataclass(frozen=True)
@@ -84,14 +84,14 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         ("sign flip", "If one hospital flips signs", _HOSPITALS - 1),
         ("ALIE", "If one hospital runs ALIE", _HOSPITALS - 1),
     ):
-        common = accuracy[f"{label}, NNM + trimmed mean"]
-        for which, reached in (
+        joint = accuracy[f"{label}, NNM + trimmed mean"]
+        for which, local in (
             ("average", np.mean(alone[:honest], axis=0)),
             ("best", np.max(alone[:honest], axis=0)),  # the best hospital depends on the seed
         ):
             yield Claim(
                 f"{case}, the joint model beats the {which} honest hospital's local model",
-                Comparison("local − joint accuracy", reached - common, 0.0),
+                Comparison("local − joint accuracy", local - joint, limit=0.0),
             )
 
 
@@ -104,8 +104,9 @@ def private_claims(results: StudyResults) -> Iterator[Claim]:
             ("no attack", "", _HOSPITALS),
             ("sign flip", " if one hospital flips signs", _HOSPITALS - 1),
         ):
-            loss = np.mean(alone[:honest], axis=0) - accuracy[f"{label}, ε = {epsilon}"]
+            local = np.mean(alone[:honest], axis=0)
+            joint = accuracy[f"{label}, ε = {epsilon}"]
             yield Claim(
                 f"ε = {epsilon}: joint training beats training alone{case}",
-                Comparison("local − joint accuracy", loss, 0.0),
+                Comparison("local − joint accuracy", local - joint, limit=0.0),
             )

@@ -24,6 +24,7 @@ def perceptron() -> Any:
 def images() -> tuple[NDArray[Any], ...]:
     """The standardized images and the labels of the training set and the test set."""
     train = read_samples("fashion-mnist")
-    values = ((np.arange(256) / 255 - _MEAN) / _DEVIATION).astype(np.float32)
     test = train.test_set()
-    return values[train.features], train.labels, values[test.features], test.labels
+    # A lookup table for the 256 pixel values avoids float64 copies of the images.
+    standardized = ((np.arange(256) / 255 - _MEAN) / _DEVIATION).astype(np.float32)
+    return standardized[train.features], train.labels, standardized[test.features], test.labels

@@ -11,17 +11,20 @@ _UNEVEN = "α = 0.1"
 
 
 def claims(results: StudyResults) -> Iterator[Claim]:
+    """The claims about non-IID data, and about the strength of the attack search."""
     accuracy = results.each("accuracy")
     axes = results.study.axes
 
     def worst(rule: str, attacks: Iterable[str]) -> NDArray[np.float64]:
-        return min((accuracy[_UNEVEN, rule, x] for x in attacks), key=lambda x: x.mean())
+        """The accuracy for each seed, under the attack with the lowest mean accuracy."""
+        return min((accuracy[_UNEVEN, rule, attack] for attack in attacks), key=np.mean)
 
     def weaker(rule: str, other: str, attack: str | None = None) -> Comparison:
-        attacks = [attack] if attack else [*axes["attack"]]
+        attacks = [attack] if attack else list(axes["attack"])
         return Comparison(f"{rule} / {other}", worst(rule, attacks) / worst(other, attacks))
 
-    krum, mean = (accuracy[_UNEVEN, rule, "no attack"] for rule in ("krum", "mean"))
+    krum = accuracy[_UNEVEN, "krum", "no attack"]
+    mean = accuracy[_UNEVEN, "mean", "no attack"]
     yield Claim(
         f"With {_UNEVEN} Krum fails even without an attack (Karimireddy et al., ICLR 2022)",
         Comparison("krum / mean", krum / mean, 0.75),
@@ -42,14 +45,20 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         "At α = 0.1, LAD (redundancy with redrawn subsets) helps under the strongest attack",
         *(weaker(rule, f"LAD, d = 3: {rule}") for rule in ("trimmed-mean", "nnm + trimmed-mean")),
     )
+
     for data in axes["data"]:
-        found = {x: accuracy[data, x, "searched"] for x in axes["rule"]}
-        changes = [Comparison(x, found[x] - accuracy[data, x, "best default"]) for x in found]
+        changes = [
+            Comparison(
+                rule, accuracy[data, rule, "searched"] - accuracy[data, rule, "best default"]
+            )
+            for rule in axes["rule"]
+        ]
+        mean_change = np.mean([change.values for change in changes], axis=0)
         stronger = sum(change.mean < -change.error for change in changes)
         milder = sum(change.mean > change.error for change in changes)
         yield Claim(
             f"{data}: averaged over aggregators, the search beats the best default. It is stronger "
             f"by more than the standard error against {stronger} of {len(changes)}, "
             f"weaker against {milder}",
-            Comparison("change in accuracy", np.mean([x.values for x in changes], axis=0), 0),
+            Comparison("change in accuracy", mean_change, limit=0),
         )

@@ -21,12 +21,18 @@ def fashion() -> tuple[Any, ...]:
     """6,000 training and 2,000 test images of Fashion-MNIST, centered and reduced to 14×14."""
     samples = read_samples("fashion-mnist")
     assert samples.test is not None
-    train, test = (
-        images.reshape(-1, 14, 2, 14, 2).mean(axis=(2, 4), dtype=np.float32) / 255
-        for images in (samples.features[:6000], samples.test[0][:2000])
-    )
+    test_images, test_labels = samples.test
+
+    train = _downsampled(samples.features[:6000])
+    test = _downsampled(test_images[:2000])
     mean = train.mean(axis=0)
-    return train - mean, samples.labels[:6000], test - mean, samples.test[1][:2000]
+    return train - mean, samples.labels[:6000], test - mean, test_labels[:2000]
+
+
+def _downsampled(images: Any) -> Any:
+    """Average blocks of 2×2 pixels, and scale them to [0, 1]."""
+    blocks = images.reshape(-1, 14, 2, 14, 2)
+    return blocks.mean(axis=(2, 4), dtype=np.float32) / 255
 
 
 def mlp() -> Any:
@@ -37,7 +43,7 @@ def mlp() -> Any:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _OwnClasses(SampleData):
+class _WithSlowClasses(SampleData):
     """The first `slow` devices are the only owners of three random classes, or of one if slow = 1.
 
     Within each group of devices, the split is Dirichlet. With slow = 0, `split` applies instead.
@@ -46,22 +52,26 @@ class _OwnClasses(SampleData):
     slow: int = 0
 
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
-        if not (slow := self.slow):
+        slow = self.slow
+        if slow == 0:
             return SampleData.split_into(self, subsets, seed, samples)
+
         rng = np.random.default_rng(seed)
         labels = samples.labels
-        is_own = np.isin(labels, rng.permutation(10)[: min(slow, 3)])
+        slow_classes = rng.permutation(10)[: min(slow, 3)]
+        is_slow = np.isin(labels, slow_classes)
+
         owners = np.empty_like(labels)
-        owners[is_own] = dirichlet_split(labels[is_own], slow, self.alpha, rng)
-        owners[~is_own] = slow + dirichlet_split(labels[~is_own], subsets - slow, self.alpha, rng)
+        owners[is_slow] = dirichlet_split(labels[is_slow], slow, self.alpha, rng)
+        owners[~is_slow] = slow + dirichlet_split(labels[~is_slow], subsets - slow, self.alpha, rng)
         return SampleData(split="owner").split_into(subsets, seed, replace(samples, owners=owners))
 
 
 @dataclass(frozen=True, kw_only=True)
-class SoftmaxWithSlowClasses(_OwnClasses, SoftmaxRegression):
+class SoftmaxWithSlowClasses(_WithSlowClasses, SoftmaxRegression):
     """Softmax regression in which the slow devices may own classes."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class TorchWithSlowClasses(_OwnClasses, Torch):
+class TorchWithSlowClasses(_WithSlowClasses, Torch):
     """A PyTorch model in which the slow devices may own classes."""
