@@ -22,29 +22,38 @@ from comlad_lab.tables import Table
 
 
 def page() -> str:
-    sections = {
-        family: "\n\n".join(_section(registry, kind) for kind in sorted(registry.builtin))
-        for family, registry in REGISTRIES.items()
-    }
+    """The text of docs/reference/algorithms.md."""
+    sections = {}
+    for family, registry in REGISTRIES.items():
+        kinds = sorted(registry.builtin)
+        sections[family] = "\n\n".join(_section(registry, kind) for kind in kinds)
+
     template = Template(Path(__file__).with_name("algorithms.md.in").read_text("utf-8"))
     return template.substitute(sections, kappa_table=_kappa_table(), error_table=_error_table())
 
 
 def _section(registry: Registry[Any], kind: str) -> str:
+    """The docstring of a component, with its Args section as a table."""
     component = registry.builtin[kind]
-    text, *_ = (inspect.getdoc(component) or "").partition(ARGS_HEADING)
-    lines = [f"### {kind}", "", _escape(text)]
-    if meanings := parameter_meanings(component):
+    docstring = inspect.getdoc(component) or ""
+    description, _, _ = docstring.partition(ARGS_HEADING)
+    lines = [f"### {kind}", "", _escape(description)]
+
+    meanings = parameter_meanings(component)
+    if meanings:
         lines += ["", "| parameter | type | default | |", "|---|---|---|---|"]
-        for name, each in describe_component(registry, kind)["parameters"].items():
-            default = "required" if each["required"] else f"`{json.dumps(each['default'])}`"
-            cells = f"`{name}`", _in_words(each["type"]), default, meanings.get(name, "")
-            lines.append(f"| {' | '.join(map(_escape, cells))} |")
+        for name, parameter in describe_component(registry, kind)["parameters"].items():
+            default = (
+                "required" if parameter["required"] else f"`{json.dumps(parameter['default'])}`"
+            )
+            cells = [f"`{name}`", _in_words(parameter["type"]), default, meanings.get(name, "")]
+            lines.append(f"| {' | '.join(_escape(cell) for cell in cells)} |")
     return "\n".join(lines)
 
 
 def _in_words(type_name: str) -> str:
-    name = re.sub(r"Literal\[(.*?)\]", lambda m: m[1].replace(", ", " or "), type_name)
+    """Describe a Python type for TOML users: "tuple[int, ...] | None" becomes "list of int"."""
+    name = re.sub(r"Literal\[(.*?)\]", lambda match: match[1].replace(", ", " or "), type_name)
     name = re.sub(r"tuple\[([^]]+), \.\.\.\]", r"list of \1", name)
     return name.replace(" | ", " or ").replace(" or None", "").replace("'", '"')
 
@@ -55,26 +64,44 @@ def _escape(text: str) -> str:
 
 
 def _kappa_table() -> str:
-    settings = [(100, 20), (100, 30), (20, 4)]
+    """The robustness coefficient κ of each aggregator that has one, with default parameters."""
+    settings = [(100, 20), (100, 30), (20, 4)]  # n and f
     rows = []
     for kind, component in sorted(REGISTRIES["aggregators"].builtin.items()):
-        has_defaults = all(field.default is not MISSING for field in fields(component))
-        if has_defaults and isinstance(aggregator := component(), CertifiedAggregator):
-            kappas = [aggregator.kappa(n, f) for n, f in settings]
-            if any(map(math.isfinite, kappas)):
-                rows.append([kind, *(f"{x:.3g}" if math.isfinite(x) else "–" for x in kappas)])
-    return Table(["aggregator", *(f"n = {n}, f = {f}" for n, f in settings)], rows).to_markdown()
+        if any(field.default is MISSING for field in fields(component)):
+            continue
+        aggregator = component()
+        if not isinstance(aggregator, CertifiedAggregator):
+            continue
+
+        kappas = [aggregator.kappa(n, f) for n, f in settings]
+        if any(math.isfinite(kappa) for kappa in kappas):
+            cells = [f"{kappa:.3g}" if math.isfinite(kappa) else "–" for kappa in kappas]
+            rows.append([kind, *cells])
+
+    headings = [f"n = {n}, f = {f}" for n, f in settings]
+    return Table(["aggregator", *headings], rows).to_markdown()
 
 
 def _error_table() -> str:
-    dimension, parameters, rows = 100, {"keep": 30, "levels": 4}, []  # as the page states
+    """The error bounds and the payload size of each compressor that states them."""
+    # algorithms.md.in quotes these values.
+    dimension = 100
+    parameters = {"keep": 30, "levels": 4}
+
+    rows = []
     for kind, component in sorted(REGISTRIES["compressors"].builtin.items()):
-        table = {x.name: parameters[x.name] for x in fields(component) if x.name in parameters}
+        accepted = {field.name for field in fields(component)}
+        table = {name: value for name, value in parameters.items() if name in accepted}
         compressor = COMPRESSORS.read({"kind": kind, **table})
         if isinstance(compressor, HasErrorBounds):
-            bounds = compressor.delta, compressor.alpha, compressor.payload_bits
-            numbers = [bound(dimension) for bound in bounds]
-            rows.append([kind, *("–" if x is None else f"{x:.4g}" for x in numbers)])
+            numbers = [
+                compressor.delta(dimension),
+                compressor.alpha(dimension),
+                compressor.payload_bits(dimension),
+            ]
+            cells = ["–" if number is None else f"{number:.4g}" for number in numbers]
+            rows.append([kind, *cells])
     return Table(["compressor", "δ", "α", "bits"], rows).to_markdown()
 
 

@@ -33,34 +33,47 @@ _TAIL = """\
 """
 
 
+# The name of a setting in a message.
+_SETTING = "|".join(
+    [
+        r"\[\w+\](?: (?!and|for|with|as)\w+)?",  # [table], or [table] key
+        r"\w+\.\w+",  # table.key
+        r"--\w+(?: \w+)?",  # --option, or --option value
+        r"index",
+        r"attack(?= =)",
+    ]
+)
+# An assignment or a comparison after the name, with a string, an inline table or a word.
+_VALUE = r' [=>] (?:"[^"]*"|{.*}|\w+)'
+
+
 def page() -> str:
-    return "\n".join(
-        [
-            _HEAD,
-            _section("Impossible combinations", "cannot be combined with", "impossible"),
-            _section(
-                "Combinations that are not implemented",
-                "cannot be combined with",
-                "not implemented",
-            ),
-            _section("Requirements", "requires", "required"),
-            _TAIL,
-        ]
-    )
+    """The text of docs/reference/compatibility.md."""
+    conflicts = "cannot be combined with"
+    sections = [
+        _section("Impossible combinations", relation=conflicts, kind="impossible"),
+        _section(
+            "Combinations that are not implemented", relation=conflicts, kind="not implemented"
+        ),
+        _section("Requirements", relation="requires", kind="required"),
+    ]
+    return "\n".join([_HEAD, *sections, _TAIL])
 
 
 def _section(title: str, relation: str, kind: str) -> str:
+    """A table of the rules of one kind; `relation` is the heading of its second column."""
     lines = [f"## {title}\n", f"| feature | {relation} | reason | fix |", "|---|---|---|---|"]
-    for row in (row for row in CONFLICTS if row.kind == kind):
-        cells = row.a.name, row.b.name, row.reason, row.fix
-        lines.append(f"| {' | '.join(map(_with_code_spans, cells))} |")
+    for rule in CONFLICTS:
+        if rule.kind == kind:
+            texts = (rule.a.name, rule.b.name, rule.reason, rule.fix)
+            cells = [_with_code_spans(text) for text in texts]
+            lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
 def _with_code_spans(text: str) -> str:
     """Format the settings in a message as code."""
-    name = r"\[\w+\](?: (?!and|for|with|as)\w+)?|\w+\.\w+|--\w+(?: \w+)?|index|attack(?= =)"
-    return re.sub(rf'(?:{name})(?: [=>] (?:"[^"]*"|{{.*}}|\w+))?', r"`\g<0>`", text)
+    return re.sub(f"(?:{_SETTING})(?:{_VALUE})?", r"`\g<0>`", text)
 
 
 if __name__ == "__main__":

@@ -90,6 +90,8 @@ _NESTED = {cls: name for name, cls in PLAIN.items()} | {
     Aggregation: "aggregator",
     Optimizer: "local.optimizer",
 }
+# These tables only occur as values of other keys, so they have no header such as [outage].
+_INLINE_TABLES = ("outage", "trace")
 # The rest of the experiment provides these parameters of an attack.
 _DERIVED = "f", "tolerate", "aggregator"
 _CUSTOM = {"pattern": r"\.py:\w+$", "description": "A custom class, as FILE.py:CLASS."}
@@ -125,39 +127,63 @@ study files, and it flags kinds from installed plug-in packages as unknown.
 @cache
 def schema() -> Schema:
     """The JSON Schema (draft 7) of an experiment file."""
-    definitions = {name: _table(cls) for name, cls in PLAIN.items()}
-    for name in FAMILIES:
-        definitions |= _family(name)
-    for name, purpose in _purposes().items():
-        definitions[name]["description"] = purpose
-    groups = {"type": "object", "additionalProperties": _ref("network.groups.NAME")}
-    definitions["network"]["properties"]["groups"] = groups | {"description": "Named groups."}
-    for name in ("network", "network.groups.NAME"):
-        definitions[name]["properties"]["profile"]["enum"] = [*PROFILES]
+    return {
+        "$schema": "http://json-schema.org/draft-07/schema#",
+        "title": "comlad experiment",
+        **_root(),
+        "definitions": _definitions(),
+    }
+
+
+def _root() -> Schema:
+    """The schema of the top level of an experiment file."""
     root = _table(_TopLevelKeys)
-    root["properties"] |= {name: _ref(name) for name in (*_SETTINGS, *_COMPONENTS, "network")}
-    root["properties"]["compressor"] = {  # a table, or a chain of tables
+    properties = root["properties"]
+    for name in (*_SETTINGS, *_COMPONENTS, "network"):
+        properties[name] = _ref(name)
+    properties["compressor"] = {  # a table, or a chain of tables
         "anyOf": [_ref("compressor"), {}],  # only for completion, as in `_family`
         "items": _ref("compressor"),
         "if": {"type": "array"},
         "then": {"items": {"required": ["kind"]}},
         "else": _ref("compressor"),
     }
-    root["properties"]["preset"] = {"anyOf": [*_kinds("preset"), _ref("preset")]}
-    # Compose and studies often provide devices.count and [step], so a file may omit them.
-    root["required"].append("problem")
-    definitions["devices"]["required"].remove("count")
-    # Without a source of defaults, a table without a `kind` has the keys of its default kind.
-    defaults = {
-        name: {"if": {"type": "object", "not": {"required": ["kind"]}}, "then": _strict(name, kind)}
+    properties["preset"] = {"anyOf": [*_kinds("preset"), _ref("preset")]}
+    root["required"].append("problem")  # but not [step], which Compose and studies often provide
+
+    # Unless a preset or [audit] provides defaults, a table without a `kind` has its default kind.
+    lacks_kind = {"type": "object", "not": {"required": ["kind"]}}
+    default_kinds = {
+        name: {"if": lacks_kind, "then": _strict(name, kind)}
         for name, (_, kind) in _COMPONENTS.items()
         if kind
     }
-    step = {"properties": {"step": {"required": ["learning_rate"]}}}
     root["if"] = {"required": ["preset"]}
-    root["else"] = step | {"if": {"required": ["audit"]}, "else": {"properties": defaults}}
-    head = {"$schema": "http://json-schema.org/draft-07/schema#", "title": "comlad experiment"}
-    return head | root | {"definitions": definitions}
+    root["else"] = {
+        "properties": {"step": {"required": ["learning_rate"]}},
+        "if": {"required": ["audit"]},
+        "else": {"properties": default_kinds},
+    }
+    return root
+
+
+def _definitions() -> dict[str, Schema]:
+    """The schema of each table and of each kind, by name."""
+    definitions = {name: _table(cls) for name, cls in PLAIN.items()}
+    for name in FAMILIES:
+        definitions.update(_family(name))
+    for name, purpose in _purposes().items():
+        definitions[name]["description"] = purpose
+
+    definitions["network"]["properties"]["groups"] = {
+        "type": "object",
+        "additionalProperties": _ref("network.groups.NAME"),
+        "description": "Named groups.",
+    }
+    for name in ("network", "network.groups.NAME"):
+        definitions[name]["properties"]["profile"]["enum"] = list(PROFILES)
+    definitions["devices"]["required"].remove("count")  # Compose and studies often provide it
+    return definitions
 
 
 def _family(name: str) -> dict[str, Schema]:
@@ -166,14 +192,20 @@ def _family(name: str) -> dict[str, Schema]:
     shared = _shared_keys(name)
     tables = {}
     for kind, cls in kinds.items():
-        table = tables[f"{name}.{kind}"] = _table(cls)
+        table = _table(cls)
         table.pop("required", None)  # see `_strict`
         table["properties"] = {"kind": {"const": kind}, **table["properties"], **shared}
-    is_extensible = name != "local.optimizer"
-    selector = {"type": "string", "anyOf": _kinds(name) + [_CUSTOM] * is_extensible}
+        tables[f"{name}.{kind}"] = table
+
+    selector: Schema = {"type": "string", "anyOf": _kinds(name)}
+    if name != "local.optimizer":  # the only family that does not accept custom classes
+        selector["anyOf"].append(_CUSTOM)
+    if default:
+        selector["default"] = default
+
     family: Schema = {
         "type": "object",
-        "properties": {"kind": selector | ({"default": default} if default else {}), **shared},
+        "properties": {"kind": selector, **shared},
         # Editors find completions in anyOf, whereas conditions give precise errors.
         "anyOf": [*map(_ref, tables), {"required": ["kind"]}],
         "allOf": [
@@ -199,24 +231,32 @@ def _shared_keys(family: str) -> Schema:
         text = "The pre-aggregators, which are applied in order."
         items = _ref("aggregator.before")
         return {"before": {"type": "array", "items": items, "default": [], "description": text}}
-    return dict(_table(AttackOptions)["properties"]) if family == "attack" else {}
+    if family == "attack":
+        return dict(_table(AttackOptions)["properties"])
+    return {}
 
 
 def _kinds(family: str) -> list[Schema]:
-    kinds = FAMILIES[family][0]
+    kinds, _ = FAMILIES[family]
     return [{"const": kind, "description": _summary(cls)} for kind, cls in kinds.items()]
 
 
 def _strict(family: str, kind: str) -> Schema:
     """The schema of a kind with its required keys, except those that a preset may provide."""
-    required = [key for key in _required(family, kind) if family != "step"]
     reference = _ref(f"{family}.{kind}")
-    return {"allOf": [reference, {"required": required}]} if required else reference
+    required = _required(family, kind)
+    if family == "step" or not required:
+        return reference
+    return {"allOf": [reference, {"required": required}]}
 
 
 def _required(family: str, kind: str) -> list[str]:
-    required = _table(FAMILIES[family][0][kind]).get("required", [])
-    return [key for key in required if not (family == "attack" and key in _DERIVED)]
+    """The keys of a kind that have no default."""
+    kinds, _ = FAMILIES[family]
+    required: list[str] = _table(kinds[kind]).get("required", [])
+    if family == "attack":
+        return [key for key in required if key not in _DERIVED]
+    return required
 
 
 def _table(cls: type) -> Schema:
@@ -226,20 +266,28 @@ def _table(cls: type) -> Schema:
 
 @cache
 def _table_json(cls: type) -> str:
+    """The schema of a dataclass as JSON text, which is immutable and therefore safe to cache."""
     hints = get_type_hints(cls)
     meanings = parameter_meanings(cls)
-    keys = dict[str, Any]()
+    keys: dict[str, Any] = {}
     for number, field in enumerate(fields(cls)):
-        default = field.default if field.default_factory is MISSING else field.default_factory()
-        options = {"alias": field.name, "description": meanings.get(field.name)}
+        default: Any = ...  # pydantic's marker for a required field
+        if field.default_factory is not MISSING:
+            default = field.default_factory()
+        elif field.default is not MISSING:
+            default = field.default
+        info = Field(default, alias=field.name, description=meanings.get(field.name))
         # Numbered names cannot collide with the attributes of a pydantic model.
-        info = Field(... if default is MISSING else default, **options)  # type: ignore[call-overload]
-        keys[f"key{number}"] = _with_placeholders(hints[field.name]), info
+        keys[f"key{number}"] = (_with_placeholders(hints[field.name]), info)
+
     model = create_model(cls.__name__, __config__=ConfigDict(extra="forbid"), **keys)
     table = model.model_json_schema(ref_template="#/definitions/{model}", schema_generator=_ForToml)
     table.pop("$defs", None)
     del table["title"]
-    return re.sub(r'(?<=definitions/)[^"]+', lambda x: x[0].replace("__", "."), json.dumps(table))
+
+    # Restore the dots that `_placeholder` replaced in the names of nested tables.
+    text = json.dumps(table)
+    return re.sub(r'(?<=definitions/)[^"]+', lambda name: name[0].replace("__", "."), text)
 
 
 def _with_placeholders(hint: Any) -> Any:
@@ -283,7 +331,9 @@ def _ref(name: str) -> Schema:
 
 
 def _summary(cls: type) -> str:
-    return " ".join((inspect.getdoc(cls) or "").split("\n\n")[0].split())
+    """The first paragraph of a class's docstring, on one line."""
+    paragraph, _, _ = (inspect.getdoc(cls) or "").partition("\n\n")
+    return " ".join(paragraph.split())
 
 
 def _purposes() -> dict[str, str]:
@@ -295,66 +345,96 @@ def page() -> str:
     definitions = schema()["definitions"]
     parts = [_HEAD, "## Top-level keys\n", _markdown(_rows(_table(_TopLevelKeys)))]
     for name, purpose in _purposes().items():
-        title = name.capitalize() if name in ("outage", "trace") else f"`[{name}]`"
-        title = f"`[[{name}]]`" if name == "aggregator.before" else title
-        parts += [f"## {title}\n", f"{purpose}\n"]
+        parts += [f"## {_title(name)}\n", f"{purpose}\n"]
         if name in FAMILIES:
             parts += _kind_sections(name, definitions)
             continue
-        rows = _rows(definitions[name] | {"required": _table(PLAIN[name]).get("required", [])})
+
+        # The page shows the keys that comlad requires; the schema is more lenient.
+        required = _table(PLAIN[name]).get("required", [])
+        rows = _rows(definitions[name] | {"required": required})
         if name == "network.groups.NAME":
-            rows = [row for row in rows if row not in _rows(definitions["network"])]
+            inherited = _rows(definitions["network"])
+            rows = [row for row in rows if row not in inherited]
         parts.append(_markdown(rows))
     return "\n".join(parts)
+
+
+def _title(name: str) -> str:
+    if name in _INLINE_TABLES:
+        return name.capitalize()
+    if name == "aggregator.before":
+        return f"`[[{name}]]`"
+    return f"`[{name}]`"
 
 
 def _kind_sections(name: str, definitions: Schema) -> Iterator[str]:
     """A table of the kinds, then their keys. Keys that several kinds share are listed once."""
     kinds, default = FAMILIES[name]
-    choice = f'The default kind is `"{default}"`.' if default else "`kind` is required."
-    yield f"{choice}\n" if name != "attack" else "Set either `kind` or `command`.\n"
+    if name == "attack":
+        yield "Set either `kind` or `command`.\n"
+    elif default:
+        yield f'The default kind is `"{default}"`.\n'
+    else:
+        yield "`kind` is required.\n"
+
     lines = [f"| `{kind}` | {_escaped(_summary(cls))} |" for kind, cls in kinds.items()]
     yield "\n".join(["| Kind | Description |", "|---|---|", *lines, ""])
-    owners = defaultdict[str, list[str]](list)
+
+    kinds_by_row: dict[str, list[str]] = defaultdict(list)
     for kind in kinds:
         for row in _rows(definitions[f"{name}.{kind}"] | {"required": _required(name, kind)}):
-            owners[row].append(kind)
-    groups = defaultdict[tuple[str, ...], list[str]](list)
-    for row, own in owners.items():
-        groups[tuple(own)].append(row)
-    for group, rows in sorted(groups.items(), key=lambda item: -len(item[0])):
+            kinds_by_row[row].append(kind)
+    rows_by_group: dict[tuple[str, ...], list[str]] = defaultdict(list)
+    for row, row_kinds in kinds_by_row.items():
+        rows_by_group[tuple(row_kinds)].append(row)
+
+    for group in sorted(rows_by_group, key=len, reverse=True):
         names = ", ".join(f"`{kind}`" for kind in group)
-        yield f"**Keys of {'all kinds' if len(group) == len(kinds) else names}**\n"
-        yield _markdown(rows)
+        heading = "all kinds" if len(group) == len(kinds) else names
+        yield f"**Keys of {heading}**\n"
+        yield _markdown(rows_by_group[group])
+
     if name == "attack":
         yield "**An external program**\n"
         yield _markdown(_rows(definitions["attack.command"]))
 
 
 def _rows(table: Schema) -> list[str]:
+    """One Markdown row for each key of a table, except `kind`."""
     rows = []
     for key, value in table["properties"].items():
-        if key != "kind":
-            default = f"`{json.dumps(value['default'])}`" if "default" in value else "–"
-            default = "required" if key in table.get("required", ()) else default
-            text = _escaped(value.get("description", ""))
-            rows.append(f"| `{key}` | {_type_name(value)} | {default} | {text} |")
+        if key == "kind":
+            continue
+        if key in table.get("required", ()):
+            default = "required"
+        elif "default" in value:
+            default = f"`{json.dumps(value['default'])}`"
+        else:
+            default = "–"
+        description = _escaped(value.get("description", ""))
+        rows.append(f"| `{key}` | {_type_name(value)} | {default} | {description} |")
     return rows
 
 
 def _type_name(value: Schema) -> str:
-    if isinstance(inner := value.get("additionalProperties"), dict):
-        return f"named {_type_name(inner)}s"
+    """The type of a key in words, with links to nested tables."""
+    entries = value.get("additionalProperties")
+    if isinstance(entries, dict):
+        return f"named {_type_name(entries)}s"
     if "$ref" in value:
-        name = value["$ref"].rpartition("/")[2]
-        text = name if name in ("outage", "trace") else "table"
-        return f"[{text}](#{name.replace('.', '').lower()})"
+        name = value["$ref"].removeprefix("#/definitions/")
+        text = name if name in _INLINE_TABLES else "table"
+        anchor = name.replace(".", "").lower()
+        return f"[{text}](#{anchor})"
     if "anyOf" in value:
-        return " or ".join(map(_type_name, value["anyOf"]))
+        return " or ".join(_type_name(option) for option in value["anyOf"])
     if "enum" in value or "const" in value:
-        return ", ".join(f"`{json.dumps(each)}`" for each in value.get("enum") or [value["const"]])
+        choices = value.get("enum") or [value["const"]]
+        return ", ".join(f"`{json.dumps(choice)}`" for choice in choices)
     if value["type"] == "array":
-        return f"list of {' or '.join(f'{x}s' for x in _type_name(value['items']).split(' or '))}"
+        item_types = _type_name(value["items"]).split(" or ")
+        return "list of " + " or ".join(f"{item_type}s" for item_type in item_types)
     return str(value["type"])
 
 
@@ -364,10 +444,16 @@ def _markdown(rows: list[str]) -> str:
 
 def _escaped(text: str) -> str:
     """Format table names as code, and escape the Markdown syntax outside code spans."""
-    parts = re.sub(r"`[^`]*`|(\[[a-z.]+\])", lambda x: f"`{x[1]}`" if x[1] else x[0], text).split(
-        "`"
-    )
-    parts[::2] = [re.sub(r"[|<*\[]", r"\\\g<0>", part) for part in parts[::2]]
+
+    def as_code(match: re.Match[str]) -> str:
+        return f"`{match['table']}`" if match["table"] else match[0]
+
+    # Existing code spans are matched too, so that the table names inside them are left alone.
+    text = re.sub(r"`[^`]*`|(?P<table>\[[a-z.]+\])", as_code, text)
+
+    parts = text.split("`")
+    for index in range(0, len(parts), 2):  # the parts outside code spans
+        parts[index] = re.sub(r"[|<*\[]", r"\\\g<0>", parts[index])
     return "`".join(parts)
 
 
@@ -381,7 +467,9 @@ def parameter_meanings(component: type[Any]) -> dict[str, str]:
     """The description of each parameter, from the Args sections of a class and its bases."""
     docs = [inspect.getdoc(base) or "" for base in reversed(component.__mro__)]
     arguments = "\n".join(doc.partition(ARGS_HEADING)[2] for doc in docs)
+    # An entry is "name: text", indented by four spaces; continuation lines have eight.
     entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
+
     texts = {name: " ".join(text.split()) for name, text in entries}
     return {field.name: texts[field.name] for field in fields(component) if field.name in texts}
 

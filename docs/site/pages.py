@@ -1,8 +1,8 @@
 """Collect the pages of the site in a directory, where Zensical builds them.
 
-The README is the start page. Pages in docs/ are taken as they are if links lead to them from there.
-A file elsewhere in the repository to which a page links gets a page that shows it. The options of
-all commands and the reference of the library come from the code.
+The README is the start page, and the site contains every page in docs/ that is reachable from it.
+A linked file elsewhere in the repository gets a page that shows its contents. The command-line
+options and the API reference are generated from the code.
 
 python docs/site/pages.py DIRECTORY
 """
@@ -33,8 +33,11 @@ PROGRAMS: dict[str, Callable[[list[str]], None]] = {
 # The files that the page of a directory lists: no keys and no compiled code.
 SHOWN = (".env", ".json", ".proto", ".py", ".service", ".sh", ".toml", ".yaml", ".yml")
 
-# A code block, which is left alone, or the target of a link or picture.
-_LINK = re.compile(r"^ *(`{3,}).*?^ *\1$|(?<=\]\()(?!\w+:|#)([^)#\s]+)", re.MULTILINE | re.DOTALL)
+_CODE_BLOCK = r"^ *(?P<fence>`{3,}).*?^ *(?P=fence)$"
+# The path after "](" in a link or an image, unless it is a URL or only an anchor.
+_TARGET = r"(?<=\]\()(?!\w+:|#)(?P<target>[^)#\s]+)"
+# Code blocks are matched too, so that the links inside them are left alone.
+_LINK = re.compile(f"{_CODE_BLOCK}|{_TARGET}", re.MULTILINE | re.DOTALL)
 
 # A line that stands for the contents of a file of the repository.
 _INCLUDE = re.compile(r'^--8<-- "(.+)"\n', re.MULTILINE)
@@ -46,8 +49,9 @@ def main(directory: Path) -> None:
     pages = directory / "pages"
     shutil.copytree(SITE / "assets", pages / "assets")
     shutil.copy(SITE / "zensical.toml", directory)
+
     waiting = [PurePosixPath("README.md")]
-    found = set(waiting)
+    seen = set(waiting)
     while waiting:
         source = waiting.pop()
         target = pages / address(source)
@@ -55,17 +59,19 @@ def main(directory: Path) -> None:
         if source.suffix != ".md" and source.parts[0] == "docs":  # a picture, for instance
             shutil.copy(ROOT / source, target)
             continue
+
         text, links = with_site_links(page_of(source), source)
         target.write_text(text, "utf-8")
-        waiting += links - found
-        found |= links
+        waiting += links - seen
+        seen |= links
+
     with (pages / "reference/commands.md").open("a", encoding="utf-8") as page:
         page.writelines(option_sections())
     write_reference(pages / "reference")
 
 
 def address(source: PurePosixPath) -> PurePosixPath:
-    """The place in the site of a file or directory of the repository."""
+    """The path in the site for a file or directory of the repository."""
     if source == PurePosixPath("README.md"):
         return PurePosixPath("index.md")
     if source.parts[0] == "docs":
@@ -77,25 +83,32 @@ def page_of(source: PurePosixPath) -> str:
     """The Markdown page for a file or directory."""
     path = ROOT / source
     if source.suffix == ".md":
-        return _INCLUDE.sub(lambda x: (ROOT / x[1]).read_text("utf-8"), path.read_text("utf-8"))
+        text = path.read_text("utf-8")
+        return _INCLUDE.sub(lambda include: (ROOT / include[1]).read_text("utf-8"), text)
+
     head = f"---\nsearch:\n  exclude: true\n---\n# {source}\n\n"
     if path.is_file():
-        return f"{head}````{source.suffix[1:]}\n{path.read_text('utf-8').rstrip()}\n````\n"
+        language = source.suffix.removeprefix(".")
+        contents = path.read_text("utf-8").rstrip()
+        return f"{head}````{language}\n{contents}\n````\n"
+
     inside = [file.relative_to(path) for file in sorted(path.rglob("*"))]
     listed = [file for file in inside if file.name.endswith(SHOWN) and "out" not in file.parts]
     return head + "".join(f"- [{file}]({source.name}/{file})\n" for file in listed)
 
 
 def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosixPath]]:
-    """The text with its links as they are in the site, and the files to which they lead."""
+    """Rewrite a page's links for the site; also return the linked files. Exits on a broken link."""
     links = set()
 
     def replace(match: re.Match[str]) -> str:
-        if match[2] is None:
+        target = match["target"]
+        if target is None:  # a code block
             return match[0]
-        linked = PurePosixPath(os.path.normpath(source.parent / match[2]))
+
+        linked = PurePosixPath(os.path.normpath(source.parent / target))
         if not (ROOT / linked).exists():
-            sys.exit(f"{source}: links to {match[2]}, which does not exist")
+            sys.exit(f"{source}: links to {target}, which does not exist")
         links.add(linked)
         return os.path.relpath(address(linked), address(source).parent)
 
@@ -103,7 +116,7 @@ def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosi
 
 
 def write_reference(directory: Path) -> None:
-    """Write the pages of the library that the navigation has, which mkdocstrings fills."""
+    """Write a stub for each API page in the navigation; mkdocstrings fills them in."""
     directory.mkdir(exist_ok=True)
     navigation = (SITE / "zensical.toml").read_text("utf-8")
     for package in re.findall(r"reference/(comlad[\w.]*)\.md", navigation):
