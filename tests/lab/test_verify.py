@@ -217,13 +217,13 @@ def test_recomputes_rounds_with_the_tolerance_of_the_run(
 ) -> None:
     run(tmp_path, "audit.keep_replies=true", *keys)
     tolerant = []
-    compare = Verifier._compare
+    compare = Verifier._compare_with_tolerance
 
-    def record(*arguments: Any) -> Verdict:
+    def record(*arguments: Any, **keywords: Any) -> Verdict:
         tolerant.append(arguments)
-        return compare(*arguments)
+        return compare(*arguments, **keywords)
 
-    monkeypatch.setattr(Verifier, "_compare", record)
+    monkeypatch.setattr(Verifier, "_compare_with_tolerance", record)
 
     list(verify(tmp_path, 5))
 

@@ -170,6 +170,8 @@ def test_refuses_to_divide_one_column() -> None:
 def test_the_default_trigger_leaves_a_constant_column_at_zero() -> None:
     scales = Scales(np.zeros(3), np.array([0.0, 2, 2]))
 
-    _, values = Trigger(columns=(0, 1))._table(Encoding(label="label", shape=(3,), scales=scales))
+    _, values = Trigger(columns=(0, 1))._table_pattern(
+        Encoding(label="label", shape=(3,), scales=scales)
+    )
 
     assert values.ravel().tolist() == [0, 4]
