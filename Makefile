@@ -13,6 +13,8 @@ NVFLARE ?= 2.9.0
 CONSTRAINTS ?= constraints.txt
 INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 TESTS ?= tests
+# Many long tests wait for other processes, so they use more workers than CI has cores.
+LONG_WORKERS ?= 4
 # Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
 BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
@@ -20,6 +22,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks privacy reproduction robustness stragglers tables clean \
   constraints coverage dist hooks proto-baseline reference
+.PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
 	@echo "make demo    compare five defenses against three Byzantine devices"
@@ -71,26 +74,49 @@ test: $(VENV)/.dev
 	$(BIN)/pytest -n 2 --dist worksteal
 
 long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
-	OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) $(BIN)/pytest -m long -n 2 --dist worksteal
+	OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) \
+	  $(BIN)/pytest -m "long and not torch" -n $(LONG_WORKERS) --dist worksteal
 
-# PyTorch stays in .venv, so make test includes these tests afterwards.
+# Includes the long tests that need PyTorch. PyTorch stays in .venv, so make test includes the
+# other tests afterwards.
 torch-test: $(VENV)/.torch
 	$(BIN)/pytest -m "torch and not docker" -n 2 --dist worksteal
 
 # timm needs torchvision, which requires a matching PyTorch build.
 timm-test: $(VENV)-timm/.installed
 	$(VENV)-timm/bin/pytest -m timm tests/comlad/problems/test_vision.py
+	@$(TIMM_DIGEST) > .ci/passed/timm
 
-examples-test: $(VENV)/.torch
-	$(BIN)/python $(INSTALL) --group examples
+examples-test: $(VENV)/.examples
 	$(BIN)/pytest -m examples tests/examples
 
 # Flower's dependencies conflict with the versions in .venv.
 flower-test: $(VENV)-flower/.installed
 	$(VENV)-flower/bin/pytest -m flower tests/comlad/flower
+	@$(FLOWER_DIGEST) > .ci/passed/flower
 
 nvflare-test: $(VENV)-flower/.nvflare
 	$(VENV)-flower/bin/pytest -m nvflare tests/comlad/nvflare
+	@$(NVFLARE_DIGEST) > .ci/passed/nvflare
+
+# .ci/run skips a stage whose digest equals the one in .ci/passed.
+TIMM_DIGEST = $(PYTHON) .ci/digest.py timm $(TIMM_TORCH)
+FLOWER_DIGEST = $(PYTHON) .ci/digest.py flower $(FLWR)
+NVFLARE_DIGEST = $(PYTHON) .ci/digest.py nvflare $(FLWR) $(NVFLARE)
+
+timm-digest:
+	@$(TIMM_DIGEST)
+
+flower-digest:
+	@$(FLOWER_DIGEST)
+
+nvflare-digest:
+	@$(NVFLARE_DIGEST)
+
+# .ci/run installs these first, so that concurrent stages do not run pip in the same environment.
+install-dev: $(VENV)/.dev
+
+install-examples: $(VENV)/.examples
 
 # The Kubernetes tests run only if KUBERNETES_LOAD is set; see docs/guides/kubernetes.md.
 cluster-test: $(VENV)/.dev
@@ -240,8 +266,13 @@ $(VENV)/.checks: $(VENV)/.dev
 	$(BIN)/python $(INSTALL) --group checks
 	@touch $@
 
+# comlad is already installed, so pip adds the extra's packages without building comlad again.
 $(VENV)/.torch: $(VENV)/.dev
-	$(BIN)/python $(INSTALL) --editable ".[models]" torch==$(TORCH)
+	$(BIN)/python $(INSTALL) "comlad[models]" torch==$(TORCH)
+	@touch $@
+
+$(VENV)/.examples: $(VENV)/.torch
+	$(BIN)/python $(INSTALL) --group examples
 	@touch $@
 
 $(VENV)-timm/.installed: $(SOURCES)

@@ -34,7 +34,8 @@ jobs:
           - { python: "3.12", targets: demo test }
           - { python: "3.13", targets: demo test }
           - { python: "3.12", targets: long-test }
-          - { python: "3.12", targets: torch-test }
+          - { python: "3.12", targets: torch-test examples-test }
+          - { python: "3.12", targets: timm-test }
           - { python: "3.12", targets: flower-test nvflare-test }
           - { python: "3.12", targets: cluster-test }
     steps:
