@@ -86,11 +86,12 @@ def test_processes_give_the_results_of_the_simulation(
 
 
 @pytest.mark.long
-def test_a_hundred_processes_give_the_results_of_the_simulation(tmp_path: Path) -> None:
+def test_a_hundred_devices_in_processes_give_the_results_of_the_simulation(tmp_path: Path) -> None:
+    """Starting a process takes a second, so devices share them. A loopback test has 100 streams."""
     experiment = prepared(FIGURE_6)
 
-    run_as_processes(experiment, tmp_path / "networked")
-    run_simulated(experiment, tmp_path / "simulated")
+    run_as_processes(experiment, tmp_path / "networked", per_process=5)
+    run_simulated(experiment, tmp_path / "simulated", per_process=5)
 
     assert_same_run(tmp_path / "networked", tmp_path / "simulated")
 
