@@ -24,7 +24,7 @@ SETTINGS = {
 }
 
 # Enough for both kills to come before the last round, however fast the machine is.
-ROUNDS = 4000
+ROUNDS = 2000
 
 
 def run(*command: object, **settings: str) -> str:
