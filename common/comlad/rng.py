@@ -33,6 +33,7 @@ class RandomStream(IntEnum):
     DOWNLINK = 13  # the stochastic rounding of the model update
     SPEEDS = 14  # [network] compute_spread
     JITTER = 15  # [network] compute_jitter
+    TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
 
 
 class Purpose(IntEnum):

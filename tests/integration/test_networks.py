@@ -18,6 +18,7 @@ from cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
 from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.network import Timeline
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.processes import device_processes, run_processes
@@ -262,6 +263,28 @@ def test_runs_with_tls_and_an_attacker_without_privileges(tmp_path: Path, keys: 
     assert summary["model_sha256"] == alone["model_sha256"]
     assert summary["transport"] != "insecure"
     assert summary["wall_seconds"] > summary["bytes"]["down"]["message"] / 10**6  # the shared link
+
+
+@pytest.mark.long
+def test_replays_a_trace_from_the_positions_of_the_simulated_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "trace").write_text("1000000\n")
+    prepared = experiment("seed=7", f'network.uplink.trace="{tmp_path / "trace"}"')
+    assert prepared.fleet is not None
+    requests = []
+    call = Emulator._call
+
+    def record(emulator: Emulator, *request: Any) -> Any:
+        requests.append(request)
+        return call(emulator, *request)
+
+    monkeypatch.setattr(Emulator, "_call", record)
+    with emulate(prepared.fleet.network, 3, seed=7):
+        relayed_links, _, _ = requests[0]
+
+    assert relayed_links == Timeline(prepared.fleet).links
+    assert len(set(relayed_links)) == 3
 
 
 @pytest.mark.long

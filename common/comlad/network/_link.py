@@ -7,7 +7,7 @@ headers. The emulator applies this model to each packet; a simulation applies it
 import math
 import re
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from comlad.config import invalid, read_file, require
@@ -63,6 +63,7 @@ class Trace:
 
     slots: tuple[int, ...] = field(repr=False)  # the sorted timestamps, modulo `period_ms`
     period_ms: int
+    start_ms: int = 0  # the position in the trace at time 0
 
     @classmethod
     def read(cls, path: Path) -> "Trace":
@@ -111,12 +112,12 @@ class Trace:
         first = bisect_left(self.slots, slot_ms)
         end = bisect_right(self.slots, slot_ms)
         fraction = (position - first) / (end - first)
-        finish_ms = periods * self.period_ms + slot_ms + fraction
+        finish_ms = periods * self.period_ms + slot_ms + fraction - self.start_ms
         return max(start, finish_ms / 1000)
 
     def _packets_before(self, time: float) -> float:
-        """The fractional number of delivery opportunities before a time."""
-        periods, offset_ms = divmod(1000 * time, self.period_ms)
+        """The fractional number of delivery opportunities from position 0 until a time."""
+        periods, offset_ms = divmod(1000 * time + self.start_ms, self.period_ms)
 
         # Spreading each opportunity over its millisecond lets small packets share it.
         first = bisect_left(self.slots, int(offset_ms))
@@ -195,6 +196,13 @@ class Channel:
             size += self.capacity.between(start, works_until)
             start = outage_end
         return size
+
+    def starting_at(self, fraction: float) -> "Channel":
+        """This channel with its trace, if it has one, replayed from a fraction of its period."""
+        if not isinstance(self.capacity, Trace):
+            return self
+        start_ms = int(fraction * self.capacity.period_ms)
+        return replace(self, capacity=replace(self.capacity, start_ms=start_ms))
 
     def is_down(self, time: float) -> bool:
         """Return True if an outage is in progress at this time."""

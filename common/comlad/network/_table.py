@@ -313,15 +313,25 @@ class Network(_LinkKeys):
                 computers[device] = Computer(seconds[device] * factor, jitter, absences)
         return list(computers.values())
 
-    def links(self, count: int) -> list[Link]:
-        """The link of each device; raises ConfigError if a trace cannot be read."""
+    def links(self, count: int, seed: int = 0) -> list[Link]:
+        """The link of each device; raises ConfigError if a trace cannot be read.
+
+        Each device replays its traces from its own position, which depends only on the seed and
+        the device's ID. Both directions start at the same fraction of their traces, so that traces
+        that were recorded together stay aligned.
+        """
         links = [_link(self.explicit_keys(), "[network]")] * count
         for name, group in self.groups.items():
             keys = self.explicit_keys() | group.explicit_keys()
             link = _link(keys, f"[network.groups.{name}]")
             for device in group.ids():
                 links[device] = link
-        return links
+
+        positions = run_generator(seed, RandomStream.TRACE_POSITIONS).random(count).tolist()
+        return [
+            Link(up=link.up.starting_at(position), down=link.down.starting_at(position))
+            for link, position in zip(links, positions, strict=True)
+        ]
 
     def server_link(self) -> Link:
         """The link that the traffic of all devices shares. It adds no delay and no loss."""

@@ -76,7 +76,7 @@ class Timeline:
     def __init__(self, fleet: Fleet) -> None:
         server = fleet.network.server_link()
         self.links: list[Link] = []  # by device, including the outages of the server's link
-        for link in fleet.network.links(len(fleet.computers)):
+        for link in fleet.network.links(len(fleet.computers), fleet.seed):
             up = replace(link.up, outages=link.up.outages + server.up.outages)
             down = replace(link.down, outages=link.down.outages + server.up.outages)
             self.links.append(Link(up, down))

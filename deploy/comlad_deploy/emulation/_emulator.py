@@ -83,7 +83,7 @@ def emulate(
 
     Args:
         processes: The device IDs of each process, or the number of single-device processes.
-        seed: The seed of the packet loss.
+        seed: The seed of the packet loss and of the devices' positions in their traces.
         lock_congestion: Forbid sockets to switch from the table's `congestion` to a different one.
 
     Raises:
@@ -102,7 +102,7 @@ def emulate(
         network.check(count)
     is_split = len(network.split(processes)) == len(processes)
     require(is_split, "processes", processes, "must not mix devices of different groups")
-    links = network.links(count)
+    links = network.links(count, seed)
     check_requirements()
 
     with ExitStack() as stack:

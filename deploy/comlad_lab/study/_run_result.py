@@ -269,6 +269,8 @@ def result_key(
     content = {"version": _VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
+        if content["traces"]:  # results from when all devices shared one position are outdated
+            content["trace_positions"] = "per device"
     if experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
     if simulator is not None:

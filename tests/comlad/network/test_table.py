@@ -41,10 +41,23 @@ def test_gives_each_device_the_most_specific_keys(tmp_path: Path) -> None:
 
     assert (home.up.capacity, home.up.delay_s, home.down.loss) == (Rate(48_000), 0.04, 0.01)
     assert (far.up.capacity, far.up.delay_s, far.down.loss) == (Rate(1000), 0.325, 0.01)
-    assert (car.up.capacity, car.down.capacity, car.up.loss) == (Rate(48_000), Trace((0, 1), 2), 0)
+    assert (car.up.capacity, car.up.loss) == (Rate(48_000), 0)
+    assert car.down.starting_at(0).capacity == Trace((0, 1), 2)
     assert network.server_link().down.capacity == Rate(10**6)
     assert network.server_link().up.departure(1, 10**9) == 3
     assert network.trace_files() == [tmp_path / "car.down"]
+
+
+def test_gives_each_device_its_own_position_in_a_trace(tmp_path: Path) -> None:
+    (tmp_path / "trace").write_text("1000000\n")
+    network = network_of('[network]\nuplink.trace = "trace"\ndownlink.trace = "trace"', tmp_path)
+
+    links = network.links(6, seed=1)
+
+    assert len({link.up.departure(0, 1500) for link in links}) == 6
+    assert all(link.up == link.down for link in links)
+    assert network.links(3, seed=1) == links[:3]
+    assert set(network.links(6, seed=2)).isdisjoint(links)
 
 
 def test_has_unlimited_links_if_empty() -> None:

@@ -109,10 +109,17 @@ def test_an_outage_interrupts_the_servers_shared_link() -> None:
 def test_follows_a_trace(tmp_path: Path) -> None:
     (tmp_path / "trace").write_text("".join(f"{500 * i}\n" for i in range(1, 100)))
 
-    first, *_ = run(f'network.uplink={{trace="{tmp_path / "trace"}"}}')
+    settings = f'network.uplink={{trace="{tmp_path / "trace"}"}}', "seed=7"
+    network = experiment(*settings).experiment.network
+    assert network is not None
 
-    packets = -(-wire_bytes(first, "up") // 1500)  # the first opportunity is at time 0
-    assert first.simulated_seconds == pytest.approx(0.5 * (packets - 1), abs=0.002)
+    first, *_ = run(*settings)
+
+    packets = -(-wire_bytes(first, "up") // 1500)
+    longest_wait_s = max(link.up.departure(0, 1) for link in network.links(5, seed=7))
+    expected_s = longest_wait_s + 0.5 * (packets - 1)
+    assert 0.01 < longest_wait_s < 0.5
+    assert first.simulated_seconds == pytest.approx(expected_s, abs=0.002)
 
 
 def test_draws_the_speeds_once_and_the_jitter_in_every_round() -> None:
