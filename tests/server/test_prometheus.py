@@ -1,15 +1,14 @@
+import select
 import socket
 from contextlib import ExitStack
-from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
 from expected_errors import raises
-from prometheus_client import start_http_server
 from run_events import CLAIMED, STALE_ROUNDS, experiment_of, round_event, scraped
 
-from comlad_server.operations import _prometheus
+from comlad_server.operations._http import MAX_CONNECTIONS, BoundedServer
 from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
 
@@ -102,21 +101,27 @@ def test_an_invalid_address_is_an_error(address: str) -> None:
             pass
 
 
-def test_a_hundred_connections_can_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    def start_and_stop_accepting(*arguments: Any) -> Any:
-        server, thread = start_http_server(*arguments)
-        server.shutdown()
-        return server, thread
-
-    monkeypatch.setattr(_prometheus, "start_http_server", start_and_stop_accepting)
-    with ExitStack() as stack:
-        address = stack.enter_context(
-            serve_metrics("127.0.0.1:0", StatusTracker(experiment_of(1)), lambda: True)
-        )
-        host, _, port = address.rpartition(":")
+def test_a_hundred_connections_can_wait() -> None:
+    with BoundedServer("127.0.0.1", 0) as server, ExitStack() as stack:  # it does not accept
+        address = ("127.0.0.1", server.server_port)
 
         for _ in range(100):  # one too many would time out
-            stack.enter_context(socket.create_connection((host, int(port)), timeout=5))
+            stack.enter_context(socket.create_connection(address, timeout=5))
+
+
+def test_closes_idle_connections_to_answer_a_scrape() -> None:
+    tracker = StatusTracker(experiment_of(1))
+    with serve_metrics("127.0.0.1:0", tracker, lambda: True) as address, ExitStack() as stack:
+        host, _, port = address.rpartition(":")
+        idle = [
+            stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
+            for _ in range(3 * MAX_CONNECTIONS)
+        ]
+
+        assert scraped(address)
+
+        closed, _, _ = select.select(idle, [], [], 0)
+        assert len(idle) - len(closed) < MAX_CONNECTIONS
 
 
 def test_are_beside_a_health_check() -> None:

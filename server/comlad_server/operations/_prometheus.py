@@ -2,20 +2,19 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
-from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+from threading import Thread
+from typing import Any
+from wsgiref.types import StartResponse, WSGIEnvironment
 
-from prometheus_client import CollectorRegistry, Metric, start_http_server
+from prometheus_client import CollectorRegistry, Metric, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from comlad.config import check_address, split_address
 from comlad.runs import SITE_PREFIX, DeviceStatus, RunStatus
 from comlad_server._options import cannot_listen
+from comlad_server.operations._http import BoundedServer
 from comlad_server.operations._tracker import StatusTracker
-
-# The standard library's backlog of 5 is too small for many concurrent scrapes.
-_WAITING_CONNECTIONS = 128
 
 
 class MetricsCollector(Collector):
@@ -40,21 +39,23 @@ def serve_metrics(
     registry = CollectorRegistry()
     registry.register(MetricsCollector(tracker))
     try:
-        server, thread = start_http_server(port, host, registry)
+        server = BoundedServer(host, port)
     except OSError as error:
         raise cannot_listen("--metrics", address) from error
 
-    metrics = cast(WSGIApplication, server.get_app())
+    metrics = make_wsgi_app(registry)
 
     def answer(environment: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if environment["PATH_INFO"] != "/health":
-            return metrics(environment, start_response)
+            body: Iterable[bytes] = metrics(environment, start_response)
+            return body
         status = "200 OK" if is_healthy() else "503 Service Unavailable"
         start_response(status, [("Content-Type", "text/plain")])
         return [b""]
 
     server.set_app(answer)
-    server.socket.listen(_WAITING_CONNECTIONS)
+    thread = Thread(target=server.serve_forever, daemon=True)
+    thread.start()
     try:
         yield f"{address.rpartition(':')[0]}:{server.server_port}"
     finally:
