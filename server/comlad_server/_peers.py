@@ -24,6 +24,7 @@ from cryptography import x509
 
 from comlad.config import SERVER, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
+from comlad.process.tcp import Address, parse_peer
 from comlad.runs import Finding
 from comlad_server._events import Observer
 from comlad_server.certificates import (
@@ -55,6 +56,7 @@ class Call:
     serial_number: int = 0
     expires: float = 0.0  # Unix time
     end: Callable[[MessageError], object] = lambda _: None
+    peer: Address | None = None  # the remote end of its connection
 
 
 class Peers:
@@ -66,6 +68,7 @@ class Peers:
         self._caught: dict[int, str] = {}  # reasons by serial number
         self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open ones
         self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
+        self.watching: set[Call] = set()  # the calls of the current watchers
         # Called with the device id and the reason when a device's certificate is revoked.
         self.on_revoked: Callable[[int, str], object] = lambda *_: None
         self._should_report = False  # set when the expiry dates may have changed
@@ -87,14 +90,15 @@ class Peers:
         A revocation during the block calls `Call.end`, which by default cancels the block.
         """
         identity = peer_identity(context, role)
+        peer = parse_peer(context.peer())
         if identity is None:
-            yield Call(None)
+            yield Call(None, peer=peer)
             return
 
         (pem,) = context.auth_context()["x509_pem_cert"]  # a list with one entry
         certificate = x509.load_pem_x509_certificate(pem)
         expires = certificate.not_valid_after_utc.timestamp()
-        call = Call(identity, certificate.serial_number, expires)
+        call = Call(identity, certificate.serial_number, expires, peer=peer)
         if refusal := self._refusal(call):
             raise refusal
 
@@ -125,6 +129,10 @@ class Peers:
         finally:
             calls.discard(call)
             self._should_report = True
+
+    def protected(self) -> set[Address | None]:
+        """The peers whose connections keep their slots: one per device and one per watcher."""
+        return {call.peer for call in (*self.joined.values(), *self.watching)}
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
         """Refuse an excluded device's certificate in this run and in later ones."""

@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from comlad.config import split_address
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, with_earlier_scales
 from comlad.problems import NO_BUFFERS
 from comlad.process.signals import exit_in_time, handle_signals
-from comlad.process.tcp import CongestionControl
+from comlad.process.tcp import AcceptedConnections, CongestionControl
 from comlad.runs import RunReader, Totals, check_steps
 from comlad.session import Session
 from comlad.wire import encode_finished
@@ -23,6 +24,7 @@ from comlad_server._events import EventLog, Observer
 from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
+from comlad_server._slots import ConnectionSlots
 from comlad_server._traffic import LinkCounter
 from comlad_server._training import TrainingRun
 from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
@@ -92,10 +94,19 @@ async def serve(
     tracker = StatusTracker(experiment, resumed)
     log = EventLog(experiment.devices.count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
+    slots = ConnectionSlots(
+        AcceptedConnections(port=split_address(address)[1]),
+        limit=max_connections,
+        devices=experiment.devices.count,
+        protected=peers.protected,
+        observe=operations.observe,
+    )
 
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop, _GRACE_S)
         await stack.enter_async_context(operations.serving(server))
+        slot_monitor = asyncio.create_task(slots.monitor())
+        stack.callback(slot_monitor.cancel)
 
         if finished is not None:
             connections = _finished_run(prepared, out, finished["rounds"], operations.observe)

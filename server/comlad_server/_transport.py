@@ -18,6 +18,7 @@ from comlad.experiment import Prepared
 from comlad.process.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.wire import transport_bound
 from comlad_server._options import ServerOptions, cannot_listen
+from comlad_server._slots import SPARE_CONNECTIONS
 from comlad_server.certificates import check_dates, check_keys, file_times
 
 logger = logging.getLogger(__name__)
@@ -25,10 +26,8 @@ logger = logging.getLogger(__name__)
 # A device process needs two calls: its stream, and one to fetch data.
 # 2000 idle calls used 45 MB without this limit, and 5 MB with it.
 _CALLS_PER_CONNECTION = 4
-# Spare connections for watchers, health checks, reconnecting devices and new peers.
-_MORE_CONNECTIONS = 128
 # Each connection uses its socket and a duplicate descriptor for counting bytes. The other files
-# are reserved, so that the server can always write its results.
+# are reserved, so that the server can always write its results and serve its metrics.
 _FILES_PER_CONNECTION = 2
 _OTHER_FILES = 128
 _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
@@ -165,7 +164,7 @@ def transport_options(
 
 def connection_limit(prepared: Prepared) -> int:
     """Return the maximum number of connections, raising the open-file limit if necessary."""
-    wanted = prepared.experiment.devices.count + _MORE_CONNECTIONS
+    wanted = prepared.experiment.devices.count + SPARE_CONNECTIONS
     try:
         import resource
     except ImportError:  # Windows has no such limit

@@ -254,7 +254,7 @@ def test_the_server_refuses_a_banned_key_with_a_renewed_certificate() -> None:
 
     properties = {"x509_pem_cert": [Path("site/cert.pem").read_bytes()]}
     properties["peer_uri"] = [WATCHER.uri.encode()]
-    context = cast(Any, SimpleNamespace(auth_context=lambda: properties))
+    context = cast(Any, SimpleNamespace(auth_context=lambda: properties, peer=lambda: ""))
     with pytest.raises(MessageError, match="revoked"):
         Peers(Path("server")).admitted(context, "watcher").__enter__()
 

@@ -36,6 +36,9 @@ def call_of(directory: Path, identity: PeerIdentity = DEVICE) -> Any:
     """A call with the certificate in a directory."""
 
     class Context:
+        def peer(self) -> str:
+            return "ipv4:127.0.0.1:4711"
+
         def auth_context(self) -> dict[str, list[bytes]]:
             pem = (directory / "cert.pem").read_bytes()
             return {"x509_pem_cert": [pem], "peer_uri": [identity.uri.encode()]}

@@ -25,6 +25,9 @@ class Watcher:
         if reads:
             self._reads.set()
 
+    def peer(self) -> str:
+        return "ipv4:127.0.0.1:4711"
+
     def auth_context(self) -> dict[str, list[bytes]]:
         return {"transport_security_type": [b"insecure"]}
 

@@ -193,12 +193,12 @@ class TestTransportOptions:
 @pytest.mark.parametrize(
     ("soft", "hard", "connections", "files"),
     [
-        (4096, 4096, 5 + 128, 4096),
-        (100, 4096, 5 + 128, 2 * 133 + 128),
+        (4096, 4096, 5 + 1536, 4096),
+        (100, 4096, 5 + 1536, 2 * 1541 + 128),
         (200, 200, 36, 200),
         (130, 130, 1, 130),
-        (256, resource.RLIM_INFINITY, 5 + 128, 2 * 133 + 128),
-        (resource.RLIM_INFINITY, resource.RLIM_INFINITY, 5 + 128, resource.RLIM_INFINITY),
+        (256, resource.RLIM_INFINITY, 5 + 1536, 2 * 1541 + 128),
+        (resource.RLIM_INFINITY, resource.RLIM_INFINITY, 5 + 1536, resource.RLIM_INFINITY),
     ],
 )
 def test_limits_connections_to_the_files_that_can_be_open(
@@ -216,7 +216,7 @@ def test_refuses_to_start_without_files_for_a_connection(monkeypatch: pytest.Mon
     monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 100))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
 
-    with pytest.raises(ConfigError, match="ulimit -n 394"):
+    with pytest.raises(ConfigError, match="ulimit -n 3210"):
         connection_limit(small())
 
 

@@ -12,7 +12,7 @@ import stat
 import struct
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -116,12 +116,10 @@ class ConnectionIndex:
 
     def find(self, peer: str) -> TcpCounter | None:
         """Find the connection to a peer such as "ipv4:127.0.0.1:4711"; the caller must close it."""
-        family, _, rest = peer.partition(":")
-        host, _, port = unquote(rest).rpartition(":")
-        if sys.platform != "linux" or family not in ("ipv4", "ipv6") or not port.isdigit():
+        address = parse_peer(peer)
+        if sys.platform != "linux" or address is None:
             return None
 
-        address = (normalize_address(host.strip("[]")), int(port))
         for _ in self._searches(address):
             descriptor = self._descriptors.pop(address, None)
             if descriptor is not None:
@@ -226,6 +224,86 @@ class ConnectionIndex:
             if missing > 0:
                 self._states.extend([_UNKNOWN] * missing)
             self._states[descriptor] = state
+
+
+class AcceptedConnection(NamedTuple):
+    """A connection to a listening port. The inode identifies it, since descriptors are reused."""
+
+    inode: int
+    peer: Address
+    first_seen: float
+
+
+class AcceptedConnections:
+    """Lists and closes the connections that this process has accepted on a port."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._descriptors: dict[int, int] = {}  # by inode, as of the last scan
+        # By inode, oldest first. None marks a connection to a different port, or a closed one.
+        self._known: dict[int, AcceptedConnection | None] = {}
+
+    def scan(self, now: float) -> list[AcceptedConnection]:
+        """The open connections, oldest first; new ones are `first_seen` at `now`."""
+        sockets: dict[int, int] = {}  # descriptors by inode, which omits duplicates
+        for descriptor in _open_descriptors():
+            try:
+                status = os.fstat(descriptor)
+            except OSError:
+                continue
+            if stat.S_ISSOCK(status.st_mode):
+                sockets.setdefault(status.st_ino, descriptor)
+
+        self._descriptors = sockets
+        self._known = {inode: known for inode, known in self._known.items() if inode in sockets}
+        for inode in sorted(sockets.keys() - self._known.keys()):  # roughly in order of creation
+            with suppress(OSError), _duplicate(sockets[inode], inode) as duplicate:
+                peer = _peer_of(duplicate)
+                connection = AcceptedConnection(inode, peer, first_seen=now)
+                is_accepted = duplicate.getsockname()[1] == self._port
+                self._known[inode] = connection if is_accepted else None
+        return [connection for connection in self._known.values() if connection is not None]
+
+    def received_bytes(self, connection: AcceptedConnection) -> int:
+        """The bytes that have arrived on a connection; 0 if it has closed."""
+        descriptor = self._descriptors[connection.inode]
+        try:
+            # Reading from a reused descriptor is harmless, so this needs no duplicate.
+            borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, descriptor)
+            try:
+                info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
+            finally:
+                borrowed.detach()
+            return TcpInfo(*_INFO.unpack(info)).received
+        except (OSError, struct.error):
+            return 0
+
+    def close(self, connection: AcceptedConnection) -> None:
+        """Shut a connection down. Its owner then reads the end, and releases the descriptor."""
+        self._known[connection.inode] = None
+        descriptor = self._descriptors[connection.inode]
+        with suppress(OSError), _duplicate(descriptor, connection.inode) as duplicate:
+            # Discard unsent data, so that a peer that does not read cannot keep it in the kernel.
+            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+
+@contextmanager
+def _duplicate(descriptor: int, inode: int) -> Iterator[socket.socket]:
+    """A duplicate of a socket; raises OSError if the descriptor now has a different inode."""
+    with socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as duplicate:
+        if os.fstat(duplicate.fileno()).st_ino != inode:
+            raise ConnectionError("the descriptor was reused")
+        yield duplicate
+
+
+def parse_peer(peer: str) -> Address | None:
+    """The address of a gRPC peer such as "ipv4:127.0.0.1:4711"; None unless it uses TCP."""
+    family, _, rest = peer.partition(":")
+    host, _, port = unquote(rest).rpartition(":")
+    if family not in ("ipv4", "ipv6") or not port.isdigit():
+        return None
+    return normalize_address(host.strip("[]")), int(port)
 
 
 def _open_descriptors() -> list[int]:

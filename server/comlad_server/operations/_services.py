@@ -19,7 +19,7 @@ from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
 from comlad_server._events import Event, Observer, fan_out, log_table
 from comlad_server._options import ServerOptions
-from comlad_server._peers import Peers, abort
+from comlad_server._peers import Call, Peers, abort
 from comlad_server.dashboard import Dashboard
 from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
@@ -156,8 +156,8 @@ class WatchService:
 
     async def watch(self, _: bytes, context: _Context) -> None:
         try:
-            with self._peers.admitted(context, "watcher"):
-                await self._serve(context)
+            with self._peers.admitted(context, "watcher") as call:
+                await self._serve(context, call)
         except MessageError as error:
             await abort(context, error)
 
@@ -169,7 +169,7 @@ class WatchService:
             for task in unfinished:
                 task.cancel()
 
-    async def _serve(self, context: _Context) -> None:
+    async def _serve(self, context: _Context, call: Call) -> None:
         if len(self._watchers) >= _MAX_WATCHERS:
             reason = f"too many watchers: the limit is {_MAX_WATCHERS}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
@@ -178,6 +178,8 @@ class WatchService:
         assert task is not None  # gRPC runs each call in one
         self._watchers.add(task)
         task.add_done_callback(self._watchers.discard)
+        self._peers.watching.add(call)
+        task.add_done_callback(lambda _: self._peers.watching.discard(call))
 
         sent_changes = -1
         while True:
