@@ -47,7 +47,7 @@ class WatchedServer:
         if event["event"] == "listening":
             self.address = event["address"]
             children = psutil.Process().children()  # the devices have not started yet
-            self.process = max(children, key=psutil.Process.create_time)
+            self.process = max(children, key=lambda child: (child.create_time(), child.pid))
             self.cpu_seconds: dict[int, float] = {}  # cumulative, by `closed`
         elif event["event"] == "round":
             self.closed = event["round"] + 1

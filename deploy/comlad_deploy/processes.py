@@ -25,6 +25,7 @@ from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
 from comlad.files import write_file
 from comlad.process.portability import require_posix
+from comlad.process.watchdog import watchdog
 from comlad.rounds import Devices, process_groups
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy import _subprocesses
@@ -89,7 +90,10 @@ async def run_processes(
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
         failures = ScriptFailures(experiment, strict=strict)
-        cluster = _Cluster(directory, watch=watch, network=network, keys=keys, failures=failures)
+        marker = stack.enter_context(watchdog())
+        cluster = _Cluster(
+            directory, watch=watch, network=network, keys=keys, failures=failures, marker=marker
+        )
         try:
             # If the server refuses to start, `directory` must remain unchanged.
             with TemporaryDirectory(prefix="comlad-") as scratch:
@@ -138,16 +142,19 @@ class _Cluster:
     def __init__(
         self,
         directory: Path,
+        *,
         watch: Watch,
         network: Emulator | None,
         keys: Path | None,
         failures: ScriptFailures,
+        marker: dict[str, str],
     ) -> None:
         self._directory = directory
         self._watch = watch
         self._network = network
         self._keys = keys
         self._failures = failures
+        self._marker = marker  # the environment variables of the watchdog
         self.first_round = 0  # greater than 0 if the run was resumed
         self._has_started = False
         self._processes: list[_Process] = []  # the server, then the devices
@@ -164,7 +171,7 @@ class _Cluster:
         else:  # the namespaces are private, so all link traffic is ours
             command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
 
-        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables={})
+        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables=self._marker)
         self._processes.append(server)
         failure = _subprocesses.wait_for_failure(
             server, name="the server", program="comlad-server", has_script=False
@@ -212,7 +219,7 @@ class _Cluster:
         self._exits[device] = asyncio.create_task(self._device_failure(device, process))
 
     def _device_variables(self, device: _DeviceCommand, host: str, port: str) -> dict[str, str]:
-        variables = {
+        variables = self._marker | {
             "COMLAD_SERVER": f"{host}:{port}",
             "no_grpc_proxy": host,  # it is local
             "COMLAD_CACHE": "none",  # so that every run has the same setup bytes

@@ -12,6 +12,7 @@ from pathlib import Path
 from comlad.errors import RoundError
 from comlad.experiment import Experiment, Prepared
 from comlad.method import ScriptResult, ScriptUpdate
+from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
 from comlad.rounds import Devices
 from comlad_device.script import ScriptError, ScriptProcess
@@ -93,8 +94,9 @@ def running_scripts(
     failures = ScriptFailures(experiment, strict=strict)
     scripts: list[_Script] = []
     with ExitStack() as stack:
+        marker = stack.enter_context(watchdog())
         for device in range(experiment.devices.count):
-            script = _Script(prepared, device, failures, check_signals)
+            script = _Script(prepared, device, failures, check_signals, marker)
             scripts.append(script)
             stack.callback(script.stop, "the run has stopped")
 
@@ -125,7 +127,12 @@ class _Script(ScriptProcess):
     """A script whose failure is reported when a round needs its result."""
 
     def __init__(
-        self, prepared: Prepared, device: int, failures: ScriptFailures, check: Callable[[], None]
+        self,
+        prepared: Prepared,
+        device: int,
+        failures: ScriptFailures,
+        check: Callable[[], None],
+        marker: dict[str, str],
     ) -> None:
         self._check = check
         self._warn_at = time.monotonic() + _JOIN_WARNING_S
@@ -134,7 +141,7 @@ class _Script(ScriptProcess):
         devices = prepared.experiment.devices
         super().__init__(
             devices.command or (),
-            script_environment(devices, device),
+            script_environment(devices, device) | marker,
             stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,

@@ -7,6 +7,7 @@ import sys
 from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -30,6 +31,7 @@ from comlad.process.grpc_settings import add_keepalive_options, check_keepalive,
 from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import CongestionControl, add_congestion_option
+from comlad.process.watchdog import watchdog
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_device._diagnosis import warn_before_expiry
 from comlad_device._ledger import Ledger
@@ -294,9 +296,12 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
 
     script = None
     client = None
+    cleanup = ExitStack()
     try:
         if options.command or options.for_parent:
             variables = {"COMLAD_DEVICE": options.device} if options.device else {}
+            if options.command:
+                variables |= cleanup.enter_context(watchdog())
             script = ScriptProcess(options.command, variables)
         _fill_in(options, script)
         client = create(options)
@@ -323,6 +328,8 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         if not options.for_parent:  # otherwise the script raises the error
             report_error(program, reason, options.log_format)
         sys.exit(_exit_status(error, has_started=client is not None))
+    finally:
+        cleanup.close()
 
 
 def _exit_status(error: Exception, *, has_started: bool) -> int:

@@ -137,7 +137,7 @@ def test_a_command_ends_if_one_of_its_processes_is_killed(tmp_path: Path, progra
 
     assert run.returncode == 1
     assert "SIGKILL" in errors.splitlines()[-1]
-    assert len(children) == 3
+    assert len(children) == 4  # including the watchdog
     assert not psutil.wait_procs(children, timeout=PATIENCE_S)[1]
     if program == "comlad_device":
         assert '"stopped"' in (tmp_path / "summary.json").read_text()

@@ -235,7 +235,7 @@ def test_an_interrupted_command_can_be_resumed(
     summary = run(longer, out, engine, resume=True)
 
     assert process.returncode == 130
-    assert len(children) == (3 if engine == "processes" else 0)
+    assert len(children) == (4 if engine == "processes" else 0)  # including the watchdog
     assert not psutil.wait_procs(children, timeout=PATIENCE_S)[1]
     assert re.fullmatch(r"comlad: interrupted.*\n", errors)
     assert reason in stopped["stopped"]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pytest
 import tomli_w
 import training_script
@@ -247,6 +248,43 @@ def test_one_signal_ends_a_blocked_script_and_its_children(command: str, engine:
     assert command == "study" or summary_in(Path("out"))["rounds"] == 2
     wait_for_exit(script)
     wait_for_exit(int(Path("child").read_text()))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["run", "study"])
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_sigkill_of_a_command_ends_all_of_its_descendants(command: str, engine: str) -> None:
+    Path("run.toml").write_text(tomli_w.dumps(experiment("fork:0:2", "wait:0:2", count=1)))
+    Path("study.toml").write_text('experiment.from = "run.toml"\nseeds = 1\n')
+    options = command, f"{command}.toml", "--engine", engine, "--out", "out"
+
+    kill_with_blocked_script([sys.executable, "-m", "comlad_lab.cli", *options])
+
+    if (command, engine) == ("run", "processes"):
+        assert summary_in(Path("out"))["rounds"] == 2
+        assert Path("out/checkpoints/round-0000000002.npz").exists()
+
+
+@pytest.mark.long
+def test_sigkill_of_a_device_ends_its_script_and_its_children(tmp_path: Path) -> None:
+    with serving(experiment(count=1), tmp_path) as server:
+        device = [sys.executable, "-m", "comlad_device", "--server", server.address, "--device=0"]
+
+        kill_with_blocked_script([*device, "--", sys.executable, SCRIPT, "fork:0:2", "wait:0:2"])
+
+
+def kill_with_blocked_script(command: list[str]) -> None:
+    """Kill a command once its script blocks, and wait until all of its descendants have exited."""
+    with psutil.Popen(command) as process:
+        try:
+            script = wait_for_script(0)
+            descendants = [child.pid for child in process.children(recursive=True)]
+        finally:
+            process.kill()
+
+    assert script in descendants
+    for pid in descendants:
+        wait_for_exit(pid)
 
 
 @pytest.mark.long

@@ -26,6 +26,7 @@ from comlad.errors import ComladError, ConfigError, RoundError, describe_excepti
 from comlad.experiment import Prepared, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.threads import usable_cores
+from comlad.process.watchdog import watchdog
 from comlad.session import Simulation
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import interrupt_on_signals
@@ -198,7 +199,11 @@ def worker_processes(count: int) -> Iterator[Submit]:
                 new_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
-    with ExitStack() as pools:
+    with watchdog() as marker, ExitStack() as pools:
+        os.environ.update(marker)  # `multiprocessing` has no option for a worker's environment
+        for name in marker:
+            pools.callback(os.environ.pop, name)
+
         threads = ThreadPoolExecutor(count, initializer=new_pool)
         try:
             yield lambda job: threads.submit(compute_in_process, job)
