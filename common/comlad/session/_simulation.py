@@ -110,8 +110,10 @@ class Simulation:
         )
         source.exchange(network, opened.cohort, roster)
         network.finish()
-        if self._samples and recorded.samples:  # devices that never joined have claimed nothing
-            accepted = {i: self._samples[i] for i in opened.cohort.accepted}
+        # Devices that never joined have claimed nothing. A script's rejected reply is not computed
+        # again, but its count still affects the cap.
+        if roster.weigh and recorded.samples:
+            accepted = {i: self._samples[i] for i in opened.cohort.accepted & self._samples.keys()}
             opened.cohort.samples = {**accepted, **recorded.samples}
 
         may_close = source.is_replay or roster.may_skip(opened.cohort)
