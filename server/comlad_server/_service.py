@@ -58,7 +58,12 @@ class TrainingService:
         problem = prepared.experiment.problem
         needs_samples = states_samples_at_join(problem)
         columns = len(open_columns(problem))
-        self._parse_ready = partial(parse_ready, needs_samples=needs_samples, columns=columns)
+        self._parse_ready = partial(
+            parse_ready,
+            needs_samples=needs_samples,
+            columns=columns,
+            is_script=prepared.experiment.uses_scripts,
+        )
 
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
         # Cached: if every join hashed the data, one process could slow down the server.

@@ -114,10 +114,13 @@ def check_protocol(*, device: int, server: int) -> None:
         raise MessageError(message, Status.FAILED_PRECONDITION, key="protocol", code="mismatch")
 
 
-def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int = 0) -> ReadyClaims:
+def parse_ready(
+    data: bytes, devices: int, *, needs_samples: bool, columns: int = 0, is_script: bool = False
+) -> ReadyClaims:
     """Check the second message of a stream with this many devices, or raise MessageError.
 
     `columns` is the number of columns for which devices may share standardization statistics.
+    `is_script` is True for a training script, which must state its sample count in its replies.
     """
     request = parse_request(data, MAX_JOIN_BYTES)
     if request.WhichOneof("event") != "ready":
@@ -127,6 +130,9 @@ def parse_ready(data: bytes, devices: int, *, needs_samples: bool, columns: int 
     ready = request.ready
     require_size("Ready.arithmetic_sha256", len(ready.arithmetic_sha256), 0, _SHA256_BYTES)
     require_size("Ready.scales", len(ready.scales), 0, devices, unit="entries")
+    if is_script and ready.samples:
+        message = "Ready.samples must be empty for a training script; send the count in each reply"
+        raise MessageError(message, key="Ready.samples", code="unexpected")
 
     resume = None
     if ready.HasField("resume"):

@@ -142,6 +142,10 @@ class TestReady:
 
         assert (caught.value.code, caught.value.key) == (code, key)
 
+    def test_of_a_script_must_not_have_a_number_of_samples(self) -> None:
+        with raises("unexpected", "Ready.samples", MessageError):
+            parse_ready(encode_ready(ReadyClaims((5,))), 1, needs_samples=False, is_script=True)
+
     @pytest.mark.parametrize("data", [b"", encode_join([1])])
     def test_must_be_the_second_message(self, data: bytes) -> None:
         with raises("unexpected", "event", MessageError) as caught:
