@@ -61,7 +61,9 @@ def main(faults: list[str]) -> None:
                 Path(f"waiting-{run.device}").write_text(str(os.getpid()))
                 while not Path("continue").exists():
                     time.sleep(0.01)
-            if "forget" not in kinds:
+            if "inflate" in kinds:
+                round.send(samples=10**6)
+            elif "forget" not in kinds:
                 round.send(samples=np.ones_like(labels).sum())  # a whole float is accepted
         if "no-final-report" not in faults:
             run.report(evaluate(model, run.device))

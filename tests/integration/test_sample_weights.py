@@ -21,6 +21,7 @@ pytestmark = pytest.mark.integration
 
 SIZES = (8, 12, 16, 90)
 DEVICES = {"count": 4, "deadline_s": PATIENCE_S, "tolerate": 0.25}
+UNCAPPED = DEVICES | {"cap": 1.0}
 WEIGHTED = {"weights": "samples"}
 
 
@@ -34,7 +35,7 @@ def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> Prepar
     own = {"kind": "softmax-regression", "data": "devices", "shape": [40], "classes": 2}
     tables = {
         "rounds": 6,
-        "devices": DEVICES,
+        "devices": UNCAPPED if problem == WEIGHTED else DEVICES,
         "problem": own | {"standardize": False} | problem,
         "step": {"learning_rate": 0.05},
         **changes,
@@ -132,7 +133,7 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
         return prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices, aggregator=rule)
 
     claim(monkeypatch, 3, 10**9)
-    stopped = experiment(1, too_few="skip", deadline_s=0.2)  # so that the number is in a checkpoint
+    stopped = experiment(1, cap=1.0, too_few="skip", deadline_s=0.2)  # saves the number
     for each in (stopped, experiment(3, samples=[16] * 4)):
         with (
             loopback_server(each, tmp_path, resume=each is not stopped) as server,
@@ -142,6 +143,23 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
 
     assert (summary["rounds"], summary["skipped"]["rounds"]) == (3, 1)
     assert summary["weights"]["overstated"] == [3]
+
+
+def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path: Path) -> None:
+    devices = DEVICES | {"tolerate": 1}
+    for rounds, resume in ((3, False), (6, True)):
+        experiment = prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices)
+        with (
+            loopback_server(experiment, tmp_path, resume=resume) as server,
+            server.devices([0], [1, 2], [3]),
+        ):
+            summary = server.finish()
+
+    whole = run_simulated(experiment, tmp_path / "whole")
+    assert summary["weights"] == whole["weights"]
+    assert summary["weights"]["capped"] == [1, 2, 3]
+    assert server.count("warning") == 3
+    assert summary["model_sha256"] == whole["model_sha256"] == replayed(experiment, server.out, 6)
 
 
 def test_a_round_waits_for_a_large_device(tmp_path: Path) -> None:

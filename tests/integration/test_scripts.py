@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import grpc
 import numpy as np
 import psutil
 import pytest
@@ -26,11 +27,15 @@ from cluster import (
     wait_until,
 )
 from expected_errors import raises
+from loopback import loopback_server
 from safetensors.numpy import load_file
 from training_script import data_of, evaluate, new_model, train
 
 import comlad
-from comlad.errors import ComladError
+from comlad.errors import ComladError, MessageError
+from comlad.experiment import prepare, read_experiment
+from comlad.rounds import Replies
+from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_lab.view.track import track_run
 
 pytestmark = pytest.mark.integration
@@ -425,6 +430,55 @@ def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.Mon
     errors = {step: values["site_mse"] for step, values in logged if "site_mse" in values}
     expected = {t: evaluate(fedavg_by_hand(1, t), 0)["mse"] for t in range(5)}
     assert errors == pytest.approx(expected)
+
+
+@pytest.mark.long
+def test_a_site_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> None:
+    faults = ["inflate:4:0", "forget:4:1", "forget:4:2", "forget:4:3"]
+    tables = experiment(*faults, count=5, devices={"tolerate": 1}, aggregator=ROBUST)
+    warning = "device 4 reports 1,000,000 samples, but its weight is capped"
+
+    for engine in ("inprocess", "processes"):
+        done = run(tables, engine)
+
+        assert done.returncode == 0, done.stderr
+        assert warning in done.stdout  # the summary
+        assert engine == "inprocess" or warning in done.stderr  # the server's log
+    simulated = summary_in(Path("inprocess"))
+    networked = summary_in(Path("processes"))
+    assert "skipped" not in networked
+    assert networked["weights"]["capped"] == [4]
+    assert networked["model_sha256"] == simulated["model_sha256"]
+
+
+@pytest.mark.long
+def test_a_replay_keeps_the_count_of_a_rejected_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    decode = Replies._decode
+
+    def reject_device_4(self: Replies, replies: dict[int, Any]) -> dict[int, Exception]:
+        valid = {position: reply for position, reply in replies.items() if reply[0] != 4}
+        errors = dict.fromkeys(replies.keys() - valid.keys(), MessageError("invalid values"))
+        return {**errors, **decode(self, valid)}
+
+    monkeypatch.setattr(Replies, "_decode", reject_device_4)
+    tables = experiment(count=5, rounds=1, devices={"tolerate": 1})
+    comlad.run(tables, out="out", progress=False)
+
+    replayed = run_comlad("report", "out", "--replay")
+
+    assert replayed.returncode == 0, replayed.stdout + replayed.stderr
+
+
+def test_refuses_a_sample_count_in_ready(tmp_path: Path) -> None:
+    prepared = prepare(read_experiment(experiment(count=1)))
+    requests = [encode_join([0]), encode_ready(ReadyClaims(samples=(10**6,)))]
+
+    with loopback_server(prepared, tmp_path) as server:
+        with grpc.insecure_channel(server.address) as channel:
+            train_call = channel.stream_stream("/comlad.v1.TrainingService/Train")
+            with pytest.raises(grpc.RpcError, match=r"Ready\.samples must be empty"):
+                list(train_call(iter(requests), timeout=PATIENCE_S))
+        server.stop()
 
 
 def test_refuses_to_tolerate_a_share_of_samples_that_are_only_partly_known() -> None:

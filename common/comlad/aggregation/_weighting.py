@@ -31,6 +31,8 @@ class Weighting:
         overstated: The reported and the certified count of each device that reports too many.
         noun: The word for a device in messages.
         is_unbounded: True if a device can obtain any weight by reporting it.
+        capped: The sample count of each device whose weight a cap has lowered.
+        has_default_cap: True if the cap was derived from `tolerate` instead of set by the user.
     """
 
     weights: Mapping[Any, int]
@@ -38,6 +40,8 @@ class Weighting:
     overstated: Mapping[Any, tuple[int, int]]
     noun: str
     is_unbounded: bool
+    capped: Mapping[Any, int]
+    has_default_cap: bool
 
     @classmethod
     def of(
@@ -49,6 +53,7 @@ class Weighting:
         *,
         noun: str = "device",
         are_measured: bool = False,
+        caps_by_default: bool = False,
     ) -> "Weighting":
         """Weight each device by the minimum of its reported and its certified sample count.
 
@@ -61,6 +66,8 @@ class Weighting:
                 arXiv 2004.04986).
             noun: The word for a device in messages.
             are_measured: True if the counts do not come from the devices, and so cannot be false.
+            caps_by_default: Apply `_default_cap` if `tolerate` is a positive number of devices,
+                and nothing else limits the counts.
         """
         certified = certified or {}
         overstated = {}
@@ -72,8 +79,17 @@ class Weighting:
         for device, count in reported.items():
             if device not in overstated:
                 weights[device] = count
+
+        are_verified = are_measured or bool(certified)
+        tolerates_devices = isinstance(tolerate, Integral) and tolerate > 0
+        has_default_cap = caps_by_default and tolerates_devices and not are_verified and cap is None
+        if has_default_cap and weights:
+            cap = _default_cap(int(tolerate), len(weights))
+
+        capped = {}
         if cap is not None and weights:
             limit = _weight_limit(weights.values(), cap)
+            capped = {device: weight for device, weight in weights.items() if weight > limit}
             weights = {device: min(weight, limit) for device, weight in weights.items()}
 
         return cls(
@@ -81,7 +97,9 @@ class Weighting:
             tolerate=tolerate,
             overstated=overstated,
             noun=noun,
-            is_unbounded=not (are_measured or certified or cap),
+            is_unbounded=not (are_verified or has_default_cap) and cap in (None, 1),
+            capped=dict(sorted(capped.items())),
+            has_default_cap=has_default_cap,
         )
 
     @property
@@ -165,13 +183,14 @@ class Weighting:
         return [device for device, weight in self.weights.items() if weight > limit]
 
     def warnings(self, aggregation: Aggregation) -> list[str]:
-        """Warn about devices that overstate their samples or are too large to defend against."""
+        """Warn about devices that overstate their samples, are capped, or remain too large."""
         overstated = [
             f"{self.noun} {device} reports {reported:,} samples but is certified for only {most:,}"
             for device, (reported, most) in self.overstated.items()
         ]
+        limited = _truncated(overstated) + _truncated(self._cap_warnings())
         if aggregation == Aggregation(Mean()) or not self.weights:  # nobody expects protection
-            return _truncated(overstated)
+            return limited
 
         general = []
         if warning := aggregation.warning(self.total, self.byzantine(), "samples"):
@@ -189,7 +208,19 @@ class Weighting:
             f"{limit}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
-        return general + _truncated(overstated) + _truncated(unprotected)
+        return general + limited + _truncated(unprotected)
+
+    def _cap_warnings(self) -> list[str]:
+        """Name the devices that lose weight although the user has not set a cap."""
+        if not self.has_default_cap:
+            return []
+        cap = _default_cap(int(self.tolerate), max(len(self.weights), 1))
+        return [
+            f"{self.noun} {device} reports {count:,} samples, but its weight is capped at "
+            f"{100 * cap:.3g} % of the total because the counts are unverified; "
+            "to lift the cap, set devices.samples to verified counts"
+            for device, count in self.capped.items()
+        ]
 
     def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
         """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
@@ -216,6 +247,15 @@ def is_sample_count(value: Any) -> bool:
     """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
     is_number = isinstance(value, Real) and not isinstance(value, bool)
     return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
+
+
+def _default_cap(f: int, n: int) -> float:
+    """The cap under which any f devices hold less than a third of the weight, if n > 3f.
+
+    They can then neither outweigh the others nor block a round by staying silent. `n` counts only
+    the devices that have reported a count. If n ≤ 3f + 1, the cap makes all weights equal.
+    """
+    return 1 / min(3 * f + 1, n)
 
 
 def _weight_limit(weights: Collection[int], cap: float) -> int:

@@ -94,6 +94,14 @@ def _targets_messages(setup: Setup) -> bool:
     return setup.attack is not None and target == "message"
 
 
+def _has_unlimited_counts(setup: Setup) -> bool:
+    """Return True if attackers are expected, and no setting limits the counts that they report."""
+    devices = setup.devices
+    are_self_reported = is_on_devices(setup.problem) or isinstance(setup.problem, External)
+    is_limited = devices.samples is not None or devices.cap is not None
+    return bool(devices.tolerate) and are_self_reported and not is_limited
+
+
 def _is_builtin_without_clipping(setup: Setup) -> bool:
     kind = PROBLEMS.kind_of(setup.problem)
     return kind in PROBLEMS.builtin and kind not in PRIVATE_PROBLEMS
@@ -246,6 +254,7 @@ _ASYNC_SCRIPTS_WITHOUT_SAMPLES = Condition(
     "training scripts in asynchronous rounds",
     lambda run: _SCRIPTS.applies(run) and run.devices.max_staleness and not run.devices.samples,
 )
+_UNLIMITED_COUNTS = Condition("unverified sample counts without a cap", _has_unlimited_counts)
 _INPROCESS = Condition("the in-process engine", lambda run: run.runner == "inprocess")
 _KUBERNETES = Condition("comlad kubernetes", lambda run: run.runner == "kubernetes")
 
@@ -350,6 +359,9 @@ _IMPOSSIBLE = {
     ): "the cache would collect attacks from more than f devices; set devices.redraw = false",
     (_TOLERATED_FRACTION, _DEVICE_SAMPLING): "that fraction could be a majority within one round; "
     "set devices.tolerate = 1 or another number of devices",
+    (_TOLERATED_FRACTION, _UNLIMITED_COUNTS): "one device could claim most of the samples; "
+    "set devices.tolerate = 1 or another number of devices, set devices.samples to verified "
+    "counts, or set devices.cap to a share between 1 / devices.count and devices.tolerate",
     (
         _LOCAL_OPTIMIZER,
         _DRACO,

@@ -181,7 +181,9 @@ class Experiment:
         is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified = dict(enumerate(devices.samples or ()))
-        return Weighting.of(stated, tolerate, certified, devices.cap, are_measured=is_central)
+        return Weighting.of(
+            stated, tolerate, certified, devices.cap, are_measured=is_central, caps_by_default=True
+        )
 
     def load_data(self) -> Data:
         """Load the data, and split it into one subset per device according to `split_among`."""

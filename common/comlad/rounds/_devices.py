@@ -62,7 +62,9 @@ class Devices(Validated):
             (default: 1.5 with `max_staleness`; otherwise a round waits until its deadline).
         samples: With [problem] weights = "samples", the verified sample count of each device. If a
             device claims more samples, the server uses this count instead.
-        cap: With [problem] weights = "samples", a device's maximum share of the total weight.
+        cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
+            devices report their own counts, `samples` is unset and f is a positive integer, the
+            default is 1 / (3f + 1), or 1 / N if that is larger. A value of 1 turns the cap off.
         command: With [problem] kind = "external", the training script that `comlad run` and `comlad
             study` start once per device, such as ["python", "train.py"].
         directory: The working directory of `command` (default: that of the experiment file).

@@ -71,6 +71,7 @@ SETTINGS = {
     "[devices] tolerate as a fraction of the samples": (
         "devices.tolerate=0.2 problem.weights=samples"
     ),
+    "unverified sample counts without a cap": _OWN_DATA,
     "[evaluation] gradients": "evaluation.gradients=true",
     "[evaluation] patience": "evaluation.minimize=loss evaluation.patience=2",
     '[problem] kind = "external"': _SCRIPTS,

@@ -252,8 +252,9 @@ class TestWeights:
 
     def roster(self, weights: str = "samples") -> Roster:
         problem = {"kind": "softmax-regression", "data": "devices", "shape": [2], "classes": 2}
+        no_cap = {"cap": 1.0} if weights == "samples" else {}
         return roster_of(
-            devices={"count": 5, "tolerate": 1},
+            devices={"count": 5, "tolerate": 1} | no_cap,
             problem=problem | {"standardize": False, "weights": weights},
             aggregator={"kind": "median"},
             coding=None,

@@ -36,9 +36,11 @@ WEIGHTS = OWN | {"standardize": False, "weights": "samples"}
 
 
 def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) -> Prepared:
+    """An experiment without a cap. A value of None in `devices` leaves that key unset."""
+    keys = {"count": 5, "tolerate": 0.2, "cap": 1.0} | (devices or {})
     tables = {
         "rounds": 3,
-        "devices": {"count": 5, "tolerate": 0.2} | (devices or {}),
+        "devices": {key: value for key, value in keys.items() if value is not None},
         "problem": WEIGHTS,
         "aggregator": {"kind": rule} if isinstance(rule, str) else rule,
         "step": {"learning_rate": 1.0},
@@ -66,7 +68,8 @@ def close(
 @pytest.mark.parametrize("weights", ["equal", "samples"])
 def test_identical_vectors_are_their_own_aggregate(weights: str) -> None:
     for rule in WEIGHTED if weights == "samples" else RULES + WEIGHTED:
-        prepared = weighted(rule, {"count": 11}, problem=WEIGHTS | {"weights": weights})
+        devices = {"count": 11, "cap": 1.0 if weights == "samples" else None}
+        prepared = weighted(rule, devices, problem=WEIGHTS | {"weights": weights})
 
         state, _ = close(prepared, [0.96] * 11, (20,) * 7 + (80,) * 4)
 
@@ -105,6 +108,32 @@ def test_an_overstated_sample_count_wins_unless_it_is_capped(bound: dict[str, An
     state, _ = close(weighted(devices=bound), [1, 1, 1, 1, 1e9], (*SAMPLES[:4], 10**6))
 
     assert state.model[0] == pytest.approx(1 if bound else 1e9)
+
+
+def test_an_overstated_sample_count_is_capped_by_default() -> None:
+    prepared = weighted(devices={"tolerate": 1, "cap": None})
+
+    state, _ = close(prepared, [1, 1, 1, 1, 1e9], (*SAMPLES[:4], 10**6))
+
+    assert state.model[0] == pytest.approx(1)
+
+
+@pytest.mark.parametrize("fix", [{"samples": SAMPLES}, {"cap": 0.2}, {"tolerate": 1}])
+def test_each_fix_for_a_fraction_of_unverified_counts_works(fix: dict[str, Any]) -> None:
+    prepared = weighted(devices={"cap": None} | fix)
+
+    state, _ = close(prepared, [1, 1, 1, 1, 1e9], (*SAMPLES[:4], 10**6))
+
+    assert state.model[0] == pytest.approx(1)
+
+
+def test_counts_that_the_server_measures_are_not_capped() -> None:
+    problem = {"kind": "softmax-regression", "data": "iris", "weights": "samples", "sizes": SAMPLES}
+    prepared = weighted("mean", {"tolerate": 1, "cap": None}, problem=problem)
+
+    weighting = prepared.experiment.weighting(prepared.samples)
+
+    assert tuple(weighting.weights.values()) == SAMPLES
 
 
 def test_the_first_claim_counts_even_after_a_resume() -> None:
@@ -169,7 +198,12 @@ def test_warns_that_a_tuned_attack_ignores_the_weights() -> None:
         ({"devices": {"cap": 0.1}}, "invalid-value", "devices.cap"),
         ({"devices": {"per_round": 3}}, "conflict", "devices.tolerate"),
         ({"devices": {"cap": 0.3}, "problem": OWN}, "conflict", "devices.cap"),
-        ({"devices": {"tolerate": 0.1}, "problem": OWN}, "invalid-value", "devices.tolerate"),
+        (
+            {"devices": {"tolerate": 0.1, "cap": None}, "problem": OWN},
+            "invalid-value",
+            "devices.tolerate",
+        ),
+        ({"devices": {"cap": None}}, "conflict", "devices.tolerate"),
     ],
 )
 def test_refuses_invalid_settings(arguments: dict[str, Any], code: ErrorCode, key: str) -> None:

@@ -29,6 +29,7 @@ class SampleWeights(Feature):
             "tolerated": weighting.byzantine(),
             "unprotected": weighting.unprotected(aggregation),
             "overstated": sorted(weighting.overstated),
+            "capped": sorted(weighting.capped),
             "warnings": weighting.warnings(aggregation),
         }
         return {"weights": weights} if samples else {}
