@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Self
 
@@ -27,6 +28,8 @@ _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 # How often and at what interval to check for the server's status after a failed write.
 _STATUS_POLLS = 50
 _STATUS_POLL_S = 0.01
+# How long to wait for the server to end a finished stream before half-closing it.
+_HALF_CLOSE_S = 1.0
 _LOG_INTERVAL_S = 10.0
 # A hostile server can announce a size whose duration overflows a timedelta.
 _MAX_REMAINING_S = 1e9
@@ -68,7 +71,15 @@ class TrainStream:
     def read(self) -> Awaitable[bytes]:
         return anext(self._messages)
 
-    async def wait_closed(self) -> None:
+    async def finish(self) -> None:
+        """Wait for the end of the stream after Finished; the server counts the bytes until then.
+
+        Some proxies, such as Traefik, withhold the end until the device has half-closed the stream.
+        An immediate half-close would race with the server's last count, which would then vary.
+        """
+        await asyncio.wait([self.ended], timeout=_HALF_CLOSE_S)
+        with suppress(grpc.aio.BaseError):  # the stream may end in the meantime
+            await self._call.done_writing()  # sends nothing if it has already ended
         await self._call.code()
 
     def _save_status(self, _: Any) -> None:
@@ -82,7 +93,7 @@ class TrainStream:
 
     async def _error(self) -> grpc.aio.AioRpcError:
         """The error with which the stream ended; UNAVAILABLE if the connection broke."""
-        await self.wait_closed()
+        await self._call.code()
         for _ in range(_STATUS_POLLS):
             if self._status is not None:
                 break

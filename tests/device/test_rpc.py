@@ -47,6 +47,22 @@ def test_reads_the_end_of_the_run_after_a_late_reply() -> None:
     assert asyncio.run(asyncio.wait_for(rounds(), 20)) == 7
 
 
+def test_half_closes_a_finished_stream_that_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad_device._rpc._HALF_CLOSE_S", 0)
+
+    async def finish_like_a_proxy(requests: Any, context: Any) -> None:
+        await context.write(encode_finished(7))
+        async for _ in requests:  # until the device half-closes the stream
+            pass
+
+    async def finish() -> None:
+        async with stream_to(finish_like_a_proxy) as stream:
+            await stream.read()
+            await stream.finish()
+
+    asyncio.run(asyncio.wait_for(finish(), 20))
+
+
 def test_reads_the_reason_why_the_server_ended_the_stream() -> None:
     async def refuse(_: Any, context: Any) -> None:
         await context.read()

@@ -1,4 +1,4 @@
-"""Runs through real nginx, HAProxy and Tinyproxy, set up as in docs/guides/troubleshooting.md."""
+"""Runs through real nginx, Traefik, HAProxy and Tinyproxy, as in docs/guides/troubleshooting.md."""
 
 import asyncio
 import re
@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 from cluster import (
     PATIENCE_S,
@@ -107,6 +108,30 @@ def test_nginx_passes_on_the_state_of_a_restarted_device(tmp_path: Path) -> None
             server.stop()
 
     assert server.count("recovered") == 4
+
+
+def test_a_device_behind_traefik_exits_after_the_run(tmp_path: Path) -> None:
+    address = free_address()
+    routes = tmp_path / "routes.yaml"
+    command = [
+        installed("traefik"),
+        "--global.checkNewVersion=false",
+        f"--entryPoints.comlad.address={address}",
+        "--entryPoints.comlad.transport.respondingTimeouts.readTimeout=0",
+        f"--providers.file.filename={routes}",
+    ]
+
+    def is_routed() -> bool:  # Traefik listens before it has read its routes
+        with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as caught:
+            channel.unary_unary("/no.Service/Method")(b"", timeout=PATIENCE_S)
+        return "Method not found" in str(caught.value)
+
+    with loopback_server(SMALL, tmp_path) as server:
+        routes.write_text(BLOCKS["yaml"].replace("127.0.0.1:5757", server.address))
+        with running(command, None):
+            wait_until(is_routed, "traefik")
+            assert server.connect(range(4), address=address).result(PATIENCE_S) == 10
+            server.finish()
 
 
 def test_pings_of_either_end_keep_a_connection_through_haproxy(tmp_path: Path, keys: Path) -> None:
