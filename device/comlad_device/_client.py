@@ -229,6 +229,8 @@ class Client:
                     self._assignment = event
                     download = None
                     await self._pending.discard()
+                    if self.final is not None:
+                        self.final.training_continues()
                 case None:  # a chunk of a Round, so the server has the last reply
                     await self._pending.discard()
                     done, total = decoder.progress
@@ -250,7 +252,7 @@ class Client:
                     local = joined.group.method.local
                     await self.final.receive(stream, event, joined.welcome, local)
                 case pb.Finished(rounds=count):
-                    await stream.wait_closed()  # the server counts the bytes until then
+                    await stream.finish()
                     return count
             del event  # the next model can reuse this one's memory
 

@@ -195,6 +195,7 @@ class FinalModelRequest:
     def __init__(self, directory: Path | None = None) -> None:
         self.directory = directory
         self._report = b""
+        self._reported: pb.FinalModel | None = None  # the offer that `_report` confirms
         self.rounds: int | None = None  # of the run; None until the model has been received
         self._download = Datasets(what="final model")  # survives a reconnection
         if directory is None:
@@ -215,14 +216,20 @@ class FinalModelRequest:
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
     ) -> None:
         """Download, save and evaluate the model once, and send the Report that confirms it."""
-        if self.rounds != offer.rounds:
+        # A restarted server may end with a different model after the same number of rounds.
+        if offer != self._reported:
             digest = DatasetDigest(offer.size, offer.sha256)
             arrays = await self._download.get(stream.channel, stream.token, digest)
             self._report = await asyncio.to_thread(
                 self._save_and_evaluate, offer.rounds, arrays, welcome, local
             )
-            self.rounds = offer.rounds
+            self._reported = offer
+        self.rounds = offer.rounds
         await stream.write([self._report])
+
+    def training_continues(self) -> None:
+        """Record that the server has sent a round, so no model received earlier is final."""
+        self.rounds = None
 
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the model could be saved."""

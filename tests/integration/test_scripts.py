@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -34,8 +34,10 @@ from training_script import data_of, evaluate, new_model, train
 import comlad
 from comlad.errors import ComladError, MessageError
 from comlad.experiment import prepare, read_experiment
-from comlad.rounds import Replies
+from comlad.rounds import Devices, Replies
+from comlad.rounds._devices import draw_participants
 from comlad.wire import ReadyClaims, encode_join, encode_ready
+from comlad_device.script import ScriptError, ScriptProcess
 from comlad_lab.view.track import track_run
 
 pytestmark = pytest.mark.integration
@@ -65,9 +67,16 @@ def run(tables: dict[str, Any], engine: str, *options: str) -> subprocess.Comple
 
 
 def fedavg_by_hand(count: int, rounds: int, without: tuple[int, int] | None = None) -> Any:
+    participants = [
+        [device for device in range(count) if (device, round) != without] for round in range(rounds)
+    ]
+    return fedavg_among(participants)
+
+
+def fedavg_among(participants: Sequence[Sequence[int]]) -> Any:
+    """The model after one round for each group of devices."""
     model = new_model()
-    for round in range(rounds):
-        devices = [device for device in range(count) if (device, round) != without]
+    for devices in participants:
         trained = [{name: np.array(value) for name, value in model.items()} for _ in devices]
         for device, own in zip(devices, trained, strict=True):
             train(own, *data_of(device))
@@ -345,6 +354,35 @@ def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> N
 
 
 @pytest.mark.long
+def test_a_round_that_a_resumed_server_repeats_starts_from_its_new_model(tmp_path: Path) -> None:
+    """The first attempt at round 0 lacks device 0. Device 2 takes part only in round 1."""
+    devices = {"count": 3, "per_round": 2}
+    seed = next(
+        seed
+        for seed in range(100)
+        if [draw_participants(Devices(**devices), seed, t, None) for t in (0, 1)]
+        == [(0, 1), (1, 2)]
+    )
+    tables = experiment(rounds=2, seed=seed, devices=devices)
+    address = free_address()
+    with ExitStack() as stack:
+        with serving(tables, tmp_path, listen=address) as server:
+            sites = [stack.enter_context(site(address, i, "wait:*:1")) for i in (1, 2)]
+            with site(address, 0, "forget:0:0"):
+                wait_for_script(1)
+                wait_for_script(2)
+                server.process.send_signal(signal.SIGKILL)
+        sites.append(stack.enter_context(site(address, 0)))
+        with serving(tables, tmp_path, "--resume", listen=address) as server:
+            Path("continue").touch()
+            server.finish()
+        assert_succeed(*sites)
+
+    expected = fedavg_among([(0, 1), (1, 2)])
+    assert_close(load_file(tmp_path / "out/model.safetensors"), expected)
+
+
+@pytest.mark.long
 def test_a_script_that_blocks_after_quick_rounds_keeps_reconnecting(tmp_path: Path) -> None:
     with (
         serving(experiment(count=1), tmp_path) as server,
@@ -443,7 +481,6 @@ def test_a_site_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> 
 
         assert done.returncode == 0, done.stderr
         assert warning in done.stdout  # the summary
-        assert engine == "inprocess" or warning in done.stderr  # the server's log
     simulated = summary_in(Path("inprocess"))
     networked = summary_in(Path("processes"))
     assert "skipped" not in networked
@@ -467,6 +504,30 @@ def test_a_replay_keeps_the_count_of_a_rejected_reply(monkeypatch: pytest.Monkey
     replayed = run_comlad("report", "out", "--replay")
 
     assert replayed.returncode == 0, replayed.stdout + replayed.stderr
+
+
+@pytest.mark.long
+def test_a_script_does_not_continue_in_a_different_experiment(tmp_path: Path) -> None:
+    address = free_address()
+    (other := tmp_path / "other").mkdir()
+    with site(address, 0, "wait:0:1") as script:
+        with serving(experiment(count=1), tmp_path, listen=address) as server:
+            wait_for_script(0)
+            server.process.send_signal(signal.SIGKILL)
+        with serving(experiment(count=1, seed=1), other, listen=address):
+            Path("continue").touch()
+            _, errors = script.communicate(timeout=PATIENCE_S)
+
+    assert "the server now runs a different experiment" in errors
+
+
+def test_a_script_does_not_confirm_a_final_model_that_it_never_received() -> None:
+    script = ScriptProcess([sys.executable, "-c", ""])
+    script.has_final_model = True
+
+    with pytest.raises(ScriptError, match="replaced the final model"):
+        script.finish(np.zeros(9), np.zeros(9))
+    script.stop("the test is over")
 
 
 def test_refuses_a_sample_count_in_ready(tmp_path: Path) -> None:

@@ -153,6 +153,21 @@ def saving(address: str, devices: tuple[int, ...], data: str, directory: Path) -
     return Client(address, devices, data=data, final=FinalModelRequest(directory))
 
 
+def test_a_device_saves_the_model_of_the_server_that_it_confirms(data: str, tmp_path: Path) -> None:
+    """The same request meets two servers, as if the first had crashed before the confirmation."""
+    final = FinalModelRequest(tmp_path / "saved")
+
+    for rate in (0.1, 0.2):
+        experiment = tables(data, rounds=1, devices={"count": 3}, step={"learning_rate": rate})
+        del experiment["attack"]
+        with loopback_server(experiment, tmp_path / str(rate)) as server:
+            server.run(Client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
+            server.finish()
+
+        saved = (tmp_path / "saved/model.npy").read_bytes()
+        assert saved == (server.out / "model.npy").read_bytes()
+
+
 def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
     data: str, tmp_path: Path
 ) -> None:

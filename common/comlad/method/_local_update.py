@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from hashlib import sha256
 from typing import Any, NamedTuple, Protocol, Self, cast
 
 import numpy as np
@@ -225,8 +226,12 @@ class Script(Protocol):
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
 
-    def start(self, round: int, plan_id: int, model: Vector, buffers: Vector) -> None:
-        """Let the script train from this model, unless it has just done so for the same plan."""
+    def start(self, round: int, base: bytes, model: Vector, buffers: Vector) -> None:
+        """Let the script train from `model`, unless it has just trained this round from `base`.
+
+        `base` is a digest of the global model and its buffers. The round alone does not identify
+        them, because a restarted server may repeat a round with a different model.
+        """
 
     def result(self) -> ScriptResult:
         """Wait for the result of the latest round; it has no update if the script has exited."""
@@ -257,11 +262,14 @@ class ScriptUpdate(LocalUpdate):
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         scripts = [self.scripts[device] for device in batch.subsets[:, 0].tolist()]
 
+        base = sha256(np.ascontiguousarray(batch.model).data)
+        base.update(batch.buffers.tobytes())
+
         # Start all scripts before waiting for any, so that they train concurrently.
         updates = []
         for script, state in zip(scripts, states, strict=True):
             start = self.estimator.start_model(batch.model, state)
-            script.start(batch.round, batch.plan_id, start, batch.buffers)
+            script.start(batch.round, base.digest(), start, batch.buffers)
             offset = np.subtract(batch.model, start, out=start)
             updates.append(LocalGradient(batch.model, offset))
 

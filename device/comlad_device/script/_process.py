@@ -49,7 +49,7 @@ class ScriptProcess:
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None
-        self._task: tuple[int, int] | None = None  # the latest round and plan
+        self._task: tuple[int, bytes] | None = None  # the latest round and its base model
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
@@ -80,28 +80,24 @@ class ScriptProcess:
         fields = {
             "layout": objective.layout.to_json(),
             "weighs": weights_by_samples(objective.problem),
+            "device_count": stage.device_count,
+            "seed": int.from_bytes(key[:4]),
         }
         if self._welcome is not None:  # the device has reconnected
             if fields != self._welcome:
-                raise ScriptError("the server now trains a different model; start the script again")
+                reason = "the server now runs a different experiment; start the script again"
+                raise ScriptError(reason)
             return
 
         self._welcome = fields
-        self._send(
-            "welcome",
-            **fields,
-            device=device,
-            device_count=stage.device_count,
-            rounds=rounds,
-            seed=int.from_bytes(key[:4]),
-        )
+        self._send("welcome", **fields, device=device, rounds=rounds)
         self.initial = self._expect().vectors[0]
 
-    def start(self, round: int, plan_id: int, model: Array, buffers: Array) -> None:
+    def start(self, round: int, base: bytes, model: Array, buffers: Array) -> None:
         """Send a round to the script, unless the script already has it."""
         self.initial = None
-        if self._task != (round, plan_id):
-            self._task = (round, plan_id)
+        if self._task != (round, base):
+            self._task = (round, base)
             self._result = None
             self._send("round", model, buffers, number=round)
 
@@ -116,7 +112,14 @@ class ScriptProcess:
         return self._result
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
-        """Send the final model to the script, and return the script's metrics for it."""
+        """Send the final model to the script, and return the script's metrics for it.
+
+        Raises:
+            ScriptError: The script has already left its loop with an earlier final model.
+        """
+        if self.has_final_model:
+            problem = "the server has restarted, and replaced the final model that the script has"
+            raise ScriptError(f"{problem}; start the script again")
         if self._task is not None:
             self.result()  # the script may still be training
         self.has_final_model = not self.failure.done()
