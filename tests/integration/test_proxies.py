@@ -117,7 +117,7 @@ def test_a_device_behind_traefik_exits_after_the_run(tmp_path: Path) -> None:
         installed("traefik"),
         "--global.checkNewVersion=false",
         f"--entryPoints.comlad.address={address}",
-        "--entryPoints.comlad.transport.respondingTimeouts.readTimeout=0",
+        "--entryPoints.comlad.transport.respondingTimeouts.readTimeout=10m",
         f"--providers.file.filename={routes}",
     ]
 
