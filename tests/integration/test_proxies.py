@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -122,8 +123,10 @@ def test_a_device_behind_traefik_exits_after_the_run(tmp_path: Path) -> None:
     ]
 
     def is_routed() -> bool:  # Traefik listens before it has read its routes
-        with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/no.Service/Method")(b"", timeout=PATIENCE_S)
+        with grpc.insecure_channel(address) as channel:
+            call: Any = channel.unary_unary("/no.Service/Method")
+            with pytest.raises(grpc.RpcError) as caught:
+                call(b"", timeout=PATIENCE_S)
         return "Method not found" in str(caught.value)
 
     with loopback_server(SMALL, tmp_path) as server:

@@ -356,7 +356,7 @@ def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> N
 @pytest.mark.long
 def test_a_round_that_a_resumed_server_repeats_starts_from_its_new_model(tmp_path: Path) -> None:
     """The first attempt at round 0 lacks device 0. Device 2 takes part only in round 1."""
-    devices = {"count": 3, "per_round": 2}
+    devices: dict[str, Any] = {"count": 3, "per_round": 2}
     seed = next(
         seed
         for seed in range(100)
@@ -536,7 +536,7 @@ def test_refuses_a_sample_count_in_ready(tmp_path: Path) -> None:
 
     with loopback_server(prepared, tmp_path) as server:
         with grpc.insecure_channel(server.address) as channel:
-            train_call = channel.stream_stream("/comlad.v1.TrainingService/Train")
+            train_call: Any = channel.stream_stream("/comlad.v1.TrainingService/Train")
             with pytest.raises(grpc.RpcError, match=r"Ready\.samples must be empty"):
                 list(train_call(iter(requests), timeout=PATIENCE_S))
         server.stop()

@@ -55,7 +55,9 @@ def test_names_the_capped_device_and_the_fix_even_for_the_mean() -> None:
     ],
 )
 def test_other_settings_replace_the_default(settings: dict[str, Any], weight: int) -> None:
-    weighting = Weighting.of(REPORTED, **{"tolerate": 1} | settings, caps_by_default=True)
+    arguments: dict[str, Any] = {"tolerate": 1} | settings
+
+    weighting = Weighting.of(REPORTED, **arguments, caps_by_default=True)
 
     assert weighting.weights[4] == weight
     assert not weighting.warnings(Aggregation(Mean()))
