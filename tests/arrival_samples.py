@@ -4,38 +4,45 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from comlad.rounds import Cohort, Roster
+from comlad.coordinator import Coordinator, Process, events
+from comlad.runs import Participation
 from comlad.session import ArrivalSource
-from comlad.session._arrivals import SimulatedProcesses
+from comlad.session._arrivals import may_proceed
+from comlad.session._processes import SimulatedProcesses
 
 
 class Timetable(ArrivalSource):
     """`seconds` gives the reply time of each device, or computes it from the device and round."""
 
+    now: float
+
     def __init__(self, seconds: Sequence[float] | Callable[[int, int], float]) -> None:
         self._seconds = seconds if callable(seconds) else lambda device, _: seconds[device]
         self.now = 0.0
-        self._due = dict[int, float]()
+        self._due: dict[int, float] = {}
 
-    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
-        assert self.now is not None
-        start = self.now
+    def begin(self, round: int, coordinator: Coordinator) -> Participation:
+        if not coordinator.connected:
+            processes = [(device,) for device in range(coordinator.devices.count)]
+            coordinator.handle(events.Ready(processes, resumes="reply"), self.now)
+        assert may_proceed(coordinator, self.now)
+        return Participation()
+
+    def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
+        coordinator = network.coordinator
         while True:
-            idle = {*cohort.devices} - self._due.keys() - cohort.sent
-            network.send(idle, self.now)
-            self._due |= {i: self.now + self._seconds(i, cohort.round) for i in idle & cohort.sent}
-            end = start + roster.wait_seconds(cohort)
-            due = min(self._due.values(), default=inf)
-            if due > end or due == inf:
-                self.now = self.now if end == inf else max(self.now, end)
+            for (device,) in sent:
+                self._due[device] = self.now + self._seconds(device, network.opened.plan.round)
+            if may_proceed(coordinator, self.now):
                 return
-            self.now = due
-            arrived = [device for device, time in self._due.items() if time == due]
-            self._due = {i: time for i, time in self._due.items() if i not in arrived}
-            network.deliver(arrived, due)
+
+            self.now = min(coordinator.next_wakeup(), min(self._due.values(), default=inf))
+            arrived = [device for device, time in self._due.items() if time <= self.now]
+            self._due = {device: time for device, time in self._due.items() if time > self.now}
+            sent = network.deliver({(device,): self.now for device in arrived}) if arrived else []
 
     def state(self) -> Mapping[str, Any]:
-        return {"now": self.now, "due": [*self._due.items()]}
+        return {"now": self.now, "due": list(self._due.items())}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]

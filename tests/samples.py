@@ -15,11 +15,11 @@ from comlad.aggregation import Context, Rows
 from comlad.attacks import Attack
 from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
+from comlad.coordinator import events
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment, secrets_of
 from comlad.method import RoundAggregator
 from comlad.rounds import (
-    Cohort,
     DeviceGroup,
     Outcome,
     Replies,
@@ -185,8 +185,9 @@ def first_plan(prepared: Prepared) -> RoundPlan:
 
 def replies_to(prepared: Prepared, plan: RoundPlan) -> Replies:
     """The empty replies to a plan."""
-    cohort = Cohort(plan.round, prepared.method.device_count, plan.participants)
-    return Replies(prepared.method, plan, cohort)
+    coordinator = prepared.coordinator()
+    coordinator.open(plan.round, candidates=plan.participants)
+    return Replies(prepared.method, plan, coordinator)
 
 
 def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
@@ -253,9 +254,9 @@ def close_with(
     for device, payload in payloads.items():
         replies.accept(device, payload.value_bytes, payload.index_bytes)
     for device in sorted(replies.cohort.missing)[:rejected]:
-        replies.cohort.reject(device, "malformed")
-    replies.cohort.samples = samples or {}
-    return close_round(state, replies, prepared.roster().close(replies.cohort), measure=measure)
+        replies.coordinator.handle(events.Rejected(device, "malformed"))
+    replies.coordinator.handle(events.Claimed(samples or {}))
+    return close_round(state, replies, replies.coordinator.close(), measure=measure)
 
 
 def name_of(table: Mapping[str, Any]) -> str:

@@ -21,12 +21,13 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import require, write_ids
+from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
 from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.process.watchdog import watchdog
-from comlad.rounds import Devices, process_groups
+from comlad.rounds import process_groups
 from comlad.runs import RunReader, made_no_step
 from comlad_deploy import _subprocesses
 from comlad_deploy.emulation import Emulator, emulate, summarize

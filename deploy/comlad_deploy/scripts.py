@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from comlad.coordinator import Devices
 from comlad.errors import RoundError
 from comlad.experiment import Experiment, Prepared
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
-from comlad.rounds import Devices
 from comlad_device.script import ScriptError, ScriptProcess
 from comlad_server.side_process import process_environment
 
@@ -55,8 +55,7 @@ class ScriptFailures:
 
         remaining = devices.count - len(self.devices)
         tolerated = devices.tolerated
-        counts_as_slow = devices.max_staleness and devices.missing == "slow"  # see `Roster`
-        if not counts_as_slow:
+        if devices.missing == "fault":  # otherwise an absent device never lowers f
             tolerated = max(tolerated - len(self.devices), 0)
 
         required = max(devices.required_replies, 2 * tolerated + 1)

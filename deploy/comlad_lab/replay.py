@@ -99,7 +99,7 @@ def _devices_with_changed_data(
     """The devices whose sample count in the replay differs from a recorded count."""
     counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
     if not counts:  # training scripts send their own counts
-        counts = dict(simulation.session.roster.samples)
+        counts = dict(simulation.session.coordinator.roster.samples)
 
     changed = set()
     for recorded in participation:

@@ -22,6 +22,7 @@ from comlad.audit import (
     rounds_alike,
 )
 from comlad.config import error_context, require
+from comlad.coordinator import events
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
 from comlad.rounds import (
@@ -234,7 +235,7 @@ def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
 
     plan = plan_of(stated.round)
     if reassigns_subsets(prepared.experiment):
-        reassignment = Reassignment(prepared.roster(), prepared.data.copies)
+        reassignment = Reassignment(prepared.method.device_count, prepared.data.copies)
         for round, recorded in enumerate(earlier):
             reassignment.reassigned(plan_of(round))
             reassignment.missed({*recorded.missing, *recorded.rejected, *recorded.excluded})
@@ -317,21 +318,24 @@ def _replay_server(
     kept = KeptReplies(auditor)
     auditor.forced = ()
     arrivals = RecordedArrivals(participation)
+    coordinator = session.coordinator
     replies = 0
     wrong = 0
 
     for round, recorded in enumerate(participation):
-        opened = session.open_round(arrivals.begin(round, session.roster).participants)
-        opened.cohort.owing = set(recorded.pending)
-        opened.cohort.recovered.update(recorded.recovered)
-        opened.cohort.samples = recorded.samples
-        opened.replay(recorded)
+        arrivals.begin(round, coordinator)
+        opened = session.open_round(recorded.participants)
+        arrivals.broadcast(opened, coordinator)
+        coordinator.handle(events.Claimed(recorded.samples))
+        for device in recorded.recovered:
+            coordinator.handle(events.Recovered(device))
         for device, sent in read_replies(directory, round).items():
             # Such a reply was rejected in the run too, or was modified, which `_compare` detects.
             with suppress(MessageError):
                 indices = sent.indices + sent.before + sent.after
                 opened.replies.accept(device, sent.values, indices, recorded.steps.get(device, 0))
 
+        arrivals.end_exchanges(coordinator)
         reasons = kept.verify(is_drawn=round in drawn)
         session.close_round(opened)
         _compare(session, recorded, "; a file was modified, or this host rounds differently")

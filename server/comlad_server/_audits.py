@@ -20,9 +20,10 @@ from comlad.audit import (
     has_negligible_tolerance,
     rounds_alike,
 )
+from comlad.coordinator import SILENCE_S, ProgressTimer
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
-from comlad.rounds import SILENCE_S, describe_build
+from comlad.rounds import describe_build
 from comlad.runs import ByteCount, Direction, Finding
 from comlad.session import ClosedRound
 from comlad.wire import (
@@ -37,7 +38,6 @@ from comlad.wire import (
 )
 from comlad_server._connections import Connections
 from comlad_server._hooks import ServerHook
-from comlad_server._limits import ProgressTimer
 from comlad_server._peers import Call, Peers
 from comlad_server._stream import Stream
 from comlad_server.audit_files import DeviceKey, read_findings, read_key, write_audit
@@ -148,7 +148,7 @@ class AuditDriver(ServerHook):
         self._request_states(closed)
 
     def _request_states(self, closed: ClosedRound) -> None:
-        devices = self._connections.roster.devices
+        devices = self._connections.coordinator.devices
         now = time.monotonic()
         # An honest device may first have to finish its next reply.
         round_s = devices.deadline_s or max(SILENCE_S / 2, self._longest_round_s)

@@ -3,21 +3,22 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Hashable, Iterable, Sequence, Set
 from contextlib import suppress
 from itertools import islice
 
 from comlad.config import PeerIdentity
+from comlad.coordinator import Coordinator, ExponentialBackoff, events
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
 from comlad.method import ScriptUpdate
-from comlad.rounds import Roster
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     DECLINED,
     WORKING,
+    ReadyClaims,
     encode_checkpoints,
     encode_finished,
     ends_reply,
@@ -25,12 +26,11 @@ from comlad.wire import (
     parse_report,
 )
 from comlad_server._device_claims import Claims
-from comlad_server._dispatch import Dispatcher
+from comlad_server._dispatch import Dispatcher, ExchangeTraffic, is_same_key
 from comlad_server._ending import FinalModelSender, UnnotifiedDevices
 from comlad_server._events import Observer
-from comlad_server._exchanges import Exchange, is_same_key
 from comlad_server._hooks import ServerHook
-from comlad_server._limits import ExponentialBackoff, JoinRateLimit
+from comlad_server._limits import JoinRateLimit
 from comlad_server._slow_devices import SlowDevices
 from comlad_server._stream import Stream
 from comlad_server._traffic import TrafficCounter
@@ -48,73 +48,78 @@ _RETURN_S = 5.0
 class Connections:
     """The streams of all device processes, and the round that is open on them."""
 
-    def __init__(self, roster: Roster, totals: ServerTotals, observe: Observer) -> None:
-        self.roster = roster
+    def __init__(self, coordinator: Coordinator, totals: ServerTotals, observe: Observer) -> None:
+        self.coordinator = coordinator
         self.totals = totals
         self.observe = observe
         self.hooks: list[ServerHook] = []
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
-        self.ready_devices: set[int] = set()  # the ids of the devices on these streams
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
         self.final = FinalModelSender()
         self.unnotified = UnnotifiedDevices(observe)
-        self.slow = SlowDevices(roster.devices, self.warn)
+        self.slow = SlowDevices(coordinator.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)
         self._faults = Counter[str]()  # the number announced in the open round, by kind
         self.streams: dict[bytes, Stream] = {}  # all streams that have joined, by token
         self._by_device: dict[int, Stream] = {}  # the same streams
-        self.dispatcher = Dispatcher(roster, self._by_device, self.traffic, self.hooks)
-        self._backoff = ExponentialBackoff(*_SUSPENSION_S)
+        self.dispatcher = Dispatcher(
+            coordinator, self._by_device, self.traffic, self.hooks, wake=self.notify
+        )
+        self._backoff = ExponentialBackoff[Hashable](*_SUSPENSION_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
         self._changed = asyncio.Event()  # a stream has joined or left, or the round may close
         self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
-        self.dispatcher.opened = opened
         self._faults.clear()
         self.traffic.opened(opened.plan.round, opened.byte_count)
-        self.dispatcher.open(opened, self._asked(), self.ready_devices)
+        self.dispatcher.open(opened)
 
     def receive(self, stream: Stream, data: bytes) -> None:
         """Pass a message to the open round; raises MessageError if the stream must be cut off."""
         if self.run_is_over:
             return
+        owed = self.dispatcher.owed_by(stream.devices)
+        if owed is not None and data == WORKING:  # not counted, since it depends on timing
+            self.dispatcher.working(owed)
+            return
+        if owed is not None and data == DECLINED:
+            self._decline(owed)
+            return
+
         opened = self._open
-        exchange = self.dispatcher.owed_by(stream)
-        if exchange is not None and data == WORKING:  # not counted, since it depends on timing
-            exchange.working(time.monotonic())
-            return
-        if exchange is not None and data == DECLINED:
-            self._decline(stream, exchange)
-            return
-        if opened is not None and not (exchange is not None and is_empty_reply(data)):
+        is_empty = owed is not None and is_empty_reply(data)
+        if opened is not None and not is_empty:
             self._receive_reply(stream, opened, data)
         else:
             self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
-            if opened is None:  # a part of a late reply is lost, and with it the whole reply
-                self.roster.free(stream.devices)
-            if exchange is None and not stream.rejections.due_replies:
+            if owed is None and not stream.rejections.due_replies:
                 raise _unexpected("no round is open", Status.FAILED_PRECONDITION)
-        if exchange is not None:
-            exchange.up_bytes += len(data)
-            if ends_reply(data):
-                self.dispatcher.replied(stream, exchange)
-                if self.roster.devices.grace_factor:  # any reply may shorten the grace period
-                    self._changed.set()
-                if not exchange.is_open(opened):
-                    self.slow.replied_late(exchange)
+        if opened is None:
+            self.dispatcher.handle(events.ReplyLost(stream.devices))
 
-    def _decline(self, stream: Stream, exchange: Exchange) -> None:
+        if owed is not None:
+            owed.up_bytes += len(data)
+            if ends_reply(data):
+                self.dispatcher.replied(stream.devices)
+                if not self._is_open(owed):
+                    self.slow.replied(owed)
+        self.dispatcher.wake_if_due()
+
+    def _is_open(self, owed: ExchangeTraffic) -> bool:
+        """Return True if an exchange belongs to the open round."""
+        return self._open is not None and owed.exchange.round == self._open.plan.round
+
+    def _decline(self, owed: ExchangeTraffic) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
-        if self._open is not None and exchange.is_open(self._open):
-            # Otherwise an attacker could use up the rounds of any run with a quorum.
-            if not isinstance(self._open.replies.method.local, ScriptUpdate):
-                raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
-            self._open.cohort.declined.update(stream.devices)
-            self.dispatcher.awaited.difference_update(stream.devices)
-            self._changed.set()
+        if self._open is None or not self._is_open(owed):
+            return
+        # Otherwise an attacker could use up the rounds of any run with a quorum.
+        if not isinstance(self._open.replies.method.local, ScriptUpdate):
+            raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
+        self.dispatcher.handle(events.Declined(owed.exchange.devices))
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
         """Pass on a reply and send its Rejections; raises MessageError if there are too many."""
@@ -133,20 +138,20 @@ class Connections:
         stream.rejections.message_received(len(rejections))
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
             raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
-        if opened.cohort.all_replied(self.dispatcher.awaited):
-            self._changed.set()
 
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
         cohort = opened.cohort
-        number = opened.plan.round
-        for kind, known in (("rejected", cohort.rejected.items()), ("stray", opened.replies.stray)):
-            # Read from the end, so that earlier faults are not visited again for every reply.
-            newest = [*islice(reversed(known), len(known) - self._faults[kind])]
-            for i, reason in reversed(newest):
-                if kind == "stray" or i not in cohort.excluded:
-                    self.emit(kind, round=number, device=i, reason=reason)
-            self._faults[kind] = len(known)
+        round = opened.plan.round
+        if len(cohort.rejected) > self._faults["rejected"]:
+            for device, reason in islice(cohort.rejected.items(), self._faults["rejected"], None):
+                if device not in cohort.excluded:
+                    self.emit("rejected", round=round, device=device, reason=reason)
+            self._faults["rejected"] = len(cohort.rejected)
+
+        for device, reason in opened.replies.stray[self._faults["stray"] :]:
+            self.emit("stray", round=round, device=device, reason=reason)
+        self._faults["stray"] = len(opened.replies.stray)
 
     # The interface for TrainingService.
 
@@ -175,7 +180,8 @@ class Connections:
         for replaced in older:
             self._announce("replaced", replaced)
             self._remove(replaced)
-            self.dispatcher.dismiss(set(replaced.devices).difference(stream.devices))
+            left_out = set(replaced.devices).difference(stream.devices)
+            self.dispatcher.handle(events.Dismissed(left_out))
             reason = "replaced by a newer connection of the same devices"
             replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
         self._by_device.update(dict.fromkeys(stream.devices, stream))
@@ -185,14 +191,17 @@ class Connections:
         self.final.joined(stream)
         if self.final.is_due(stream):
             self._changed.set()
-        for device in stream.devices:
-            self.roster.readmit(device)
         return self.dispatcher.joined(stream)
+
+    def set_counts(self, devices: Sequence[int], claims: ReadyClaims) -> None:
+        """Note the counts in a Ready. Between rounds, a device may still correct them."""
+        self.claims.set_counts(devices, claims)
+        if self._open is not None:
+            self.dispatcher.handle(events.Claimed(self.claims.samples))
 
     def set_ready(self, stream: Stream, resume: pb.Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
         self.ready.add(stream)
-        self.ready_devices.update(stream.devices)
         self.traffic.ready(stream, self.ready)
         self._announce("ready", stream, peer=stream.peer)
         if self._checkpoints:
@@ -237,7 +246,7 @@ class Connections:
             reason = f"this stream has already fetched the state of device {device}"
             raise _unexpected(reason, Status.ALREADY_EXISTS, "device_id")
         stream.recovered.add(device)
-        self._open.cohort.recovered.add(device)
+        self.dispatcher.handle(events.Recovered(device))
         event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
         self.emit(event, round=self._open.plan.round, device=device)
         return self._open.estimator_states.get(device, {})
@@ -245,14 +254,14 @@ class Connections:
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
         if stream.token in self.streams:  # otherwise the server has already removed it
-            self.dispatcher.left(stream)
+            self.dispatcher.handle(events.Left(stream.devices))
             self._remove(stream)
         stream.close()
 
     def _dismiss(self, stream: Stream) -> None:
         """Remove a stream that the server ends; the open round does not wait for it."""
         if stream.token in self.streams:  # otherwise a newer stream may have its devices
-            self.dispatcher.dismiss(stream.devices)
+            self.dispatcher.handle(events.Dismissed(stream.devices))
             self._remove(stream)
 
     def _remove(self, stream: Stream) -> None:
@@ -263,7 +272,6 @@ class Connections:
         byte_count = self.traffic.current if was_ready else self.totals.setup
         self.traffic.count([stream], self.ready, byte_count)
         self.ready.discard(stream)
-        self.ready_devices.difference_update(stream.devices)
         if was_ready and not self.run_is_over:
             self._announce("gone", stream)
         elif not self.run_is_over:
@@ -286,6 +294,10 @@ class Connections:
         self._dismiss(stream)
         stream.end(reason)
 
+    def exclude_revoked(self, device: int, reason: str) -> None:
+        """Exclude a device whose certificate was revoked, whether or not it is connected."""
+        self.dispatcher.handle(events.Revoked(device, reason))
+
     def reject_stranger(self, reason: str) -> None:
         """Count a peer that was rejected before it joined."""
         self.totals.strangers += 1
@@ -294,9 +306,9 @@ class Connections:
     # The interface for TrainingRun.
 
     @property
-    def absent_devices(self) -> list[int]:
-        devices = range(self.roster.devices.count)
-        return sorted(set(devices).difference(self.ready_devices, self.roster.excluded))
+    def ready_devices(self) -> Set[int]:
+        """The devices on the streams that have sent Ready."""
+        return self.coordinator.connected.keys()
 
     def stream_of(self, device: int) -> Stream | None:
         return self._by_device[device] if device in self.ready_devices else None
@@ -308,15 +320,15 @@ class Connections:
             stream.end(refusal)
 
     def _refusal(self, stream: Stream) -> MessageError | None:
-        banned = self.roster.banned
+        banned = self.coordinator.roster.banned
         first = stream.devices[0]
         if not all(device in banned for device in stream.devices):
             return None
-        reason = f"excluded by an audit: device {first} was {banned[first]}"
+        reason = f"excluded by an audit: device {first} was {banned[first].reason}"
         return _unexpected(reason, Status.PERMISSION_DENIED)
 
     def send_checkpoints(self, rounds: Collection[int]) -> None:
-        """Announce the rounds that have checkpoints; idle devices hear with their next round."""
+        """Send the list of checkpoints: at once to participants, later to all other devices."""
         self._checkpoints = encode_checkpoints(rounds) if rounds else b""
         asked = self._asked()
         for stream in self.ready:
@@ -324,11 +336,11 @@ class Connections:
 
     def close(self) -> None:
         """Stop accepting replies until the next round opens."""
-        self.dispatcher.opened = None
+        self.dispatcher.close()
 
     def count_traffic(self, byte_count: ByteCount | None = None) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
-        asked = self._asked(with_late=True)
+        asked = self._asked(with_busy=True)
         self.traffic.count(asked, self.ready, byte_count or self.traffic.current)
 
     async def wait_for_change(self, timeout_s: float | None = None) -> bool:
@@ -373,19 +385,19 @@ class Connections:
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
         busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
-        self.unnotified.expect([*self.absent_devices, *busy], encode_finished(rounds))
+        self.unnotified.expect([*self.coordinator.absent(), *busy], encode_finished(rounds))
         await self.unnotified.tell([x for x in self.streams.values() if not self.final.is_due(x)])
 
     @property
     def _open(self) -> OpenRound | None:
         return self.dispatcher.opened
 
-    def _asked(self, *, with_late: bool = False) -> Collection[Stream]:
+    def _asked(self, *, with_busy: bool = False) -> Collection[Stream]:
         """The ready streams that have a participant of the open round; all between rounds."""
         if self._open is None or (participants := self._open.plan.participants) is None:
             return self.ready
-        devices = self._open.cohort.devices if with_late else participants
-        return {self._by_device[device] for device in self.ready_devices.intersection(devices)}
+        devices = self._open.cohort.devices if with_busy else participants
+        return {self._by_device[device] for device in devices if device in self.ready_devices}
 
     def warn(self, warnings: Iterable[str]) -> None:
         for warning in warnings:

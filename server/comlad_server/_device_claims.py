@@ -9,10 +9,11 @@ from typing import NamedTuple
 from comlad.aggregation import Aggregation
 from comlad.coding import DecodableCoding
 from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
+from comlad.coordinator import Coordinator
 from comlad.datasets import Scales
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.rounds import Arithmetic, ArithmeticProbe, Roster
+from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad.runs import SiteReport, printable
 from comlad.wire import ReadyClaims
 from comlad_server._events import Event
@@ -54,12 +55,12 @@ class Claims:
             if scales:
                 self.scales[device] = scales
 
-    def new_weight_warnings(self, roster: Roster, aggregation: Aggregation) -> list[str]:
+    def new_weight_warnings(self, coordinator: Coordinator, aggregation: Aggregation) -> list[str]:
         """Warn about sample counts that give too much weight, if a new device has joined."""
-        known_devices = len(self.samples.keys() | roster.samples.keys())
+        known_devices = len(coordinator.roster.samples)
         if known_devices <= self._checked_devices:
             return []
-        weighting = roster.weighting(self.samples)
+        weighting = coordinator.weighting()
         if not weighting:
             return []
 

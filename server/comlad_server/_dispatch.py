@@ -1,261 +1,231 @@
-"""Decide which device processes are sent the open round, and which ones the round waits for.
+"""Connect the coordinator to the streams: pass events to it, and perform its actions."""
 
-A process is sent the open round as soon as it owes no reply. A slow process therefore skips the
-rounds that closed in the meantime, instead of downloading models that it cannot use. If its late
-reply counts in the open round, it waits for the next one.
-"""
-
-import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from secrets import compare_digest
+from typing import Literal
 
-from comlad.rounds import SILENCE_S, Roster
+from comlad.coordinator import Action, Coordinator, Exchange, Process, events
+from comlad.errors import MessageError, Status
+from comlad.method import Method
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Uploads
-from comlad_server._exchanges import Exchange, Progress
+from comlad.wire import Broadcast, Uploads, reply_bound
 from comlad_server._hooks import ServerHook
-from comlad_server._limits import StragglerPolicy
 from comlad_server._stream import Stream
 from comlad_server._traffic import TrafficCounter
 
 
+@dataclass(eq=False, slots=True)
+class ExchangeTraffic:
+    """The messages of an exchange, as far as they are needed to continue or to describe it."""
+
+    exchange: Exchange
+    process_key: bytes  # the secret with which the process may continue on a new stream
+    plan_id: int
+    base: int | None  # the id of the model that the process had when the Round was sent
+    down_bytes: int  # the size of the Round
+    broadcast: Broadcast | None  # None once a download can no longer continue
+    up_bytes: int = 0  # the size of the reply's messages so far
+    working_messages: int = 0
+
+    def max_bytes(self, method: Method) -> int:
+        """The number of bytes that may count as progress.
+
+        That is twice the total size of the Round, the reply, and the estimator states that an
+        audit or a recovery may transfer.
+        """
+        count = len(self.exchange.process)
+        state_bytes = count * method.state.vectors * method.width * method.dtype.itemsize
+        return 2 * (self.down_bytes + reply_bound(method, count) + state_bytes)
+
+
 class Dispatcher:
-    """Sends rounds, and keeps each device's latest exchange. The caller updates `streams`."""
+    """The server's driver of the coordinator. It has no policy of its own.
+
+    Args:
+        streams: The stream of each device that has joined, by id. The caller keeps it up to date.
+        wake: Called when the coordinator wants a `Tick` at once.
+        clock: Returns monotonic seconds.
+    """
 
     def __init__(
         self,
-        roster: Roster,
+        coordinator: Coordinator,
         streams: Mapping[int, Stream],
         traffic: TrafficCounter,
-        hooks: Sequence[ServerHook] = (),
+        hooks: Sequence[ServerHook],
+        *,
+        wake: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        devices = roster.devices
-        self._roster = roster
-        self._devices = devices
-        self._streams = streams
-        self._clock = clock
-        self._hooks = hooks
-        self._byte_count = lambda: traffic.current  # at the time when a message is sent
         self.opened: OpenRound | None = None  # None between rounds
-        self.awaited: set[int] = set()  # the devices whose replies the open round waits for
+        self._coordinator = coordinator
+        self._streams = streams
+        self._traffic = traffic
+        self._hooks = hooks
+        self._wake = wake
+        self._clock = clock
         self._opened_at = 0.0
-        self._uploads = Uploads()
-        self._exchanges: dict[int, Exchange] = {}
-        self._stragglers = StragglerPolicy(devices, devices.deadline_s or SILENCE_S)
-        self._overdue: set[int] = set()  # devices whose exchange the default deadline gave up on
-        self._disconnected: set[int] = set()  # awaited devices that left during the open round
+        self._uploads = Uploads()  # of the last round that was opened
+        self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
 
-    def open(self, opened: OpenRound, streams: Iterable[Stream], connected: set[int]) -> None:
-        """Send a round to the streams that owe no reply, and choose the devices to wait for."""
-        self.opened, now = opened, self._clock()
+    def handle(self, event: events.Event) -> list[Action]:
+        """Pass on an event, send or abandon rounds as told, and return all actions."""
+        now = self._clock()
+        actions = self._coordinator.handle(event, now)
+        for action in actions:
+            if isinstance(action, events.Send):
+                for process in action.processes:
+                    self._send(process)
+            elif isinstance(action, events.Abandon):
+                self._abandon(action.process)
+        if not isinstance(event, events.Tick):
+            self.wake_if_due()
+        return actions
+
+    def wake_if_due(self) -> None:
+        """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
+        if self._coordinator.next_wakeup() <= self._clock():
+            self._wake()
+
+    def open(self, opened: OpenRound) -> None:
+        """Send a round that the session has just planned."""
+        self.opened = opened
+        self._opened_at = self._clock()
         opened.inbox.uploads.take_over(self._uploads, opened.cohort.earlier_rounds.keys())
-        self._opened_at = now
         self._uploads = opened.inbox.uploads
-        for exchange in self._exchanges.values() if opened.plan.max_staleness else ():
-            if not exchange.is_recent(opened):
-                exchange.broadcast = None  # frees the model of a process that never returns
-        for stream in streams:
-            if not self.owed_by(stream):
-                self._send(stream, opened, now)
-        connected = connected.intersection(opened.cohort.missing)
-        self.awaited = self._stragglers.awaited(connected, now) - self._overdue
-        self._disconnected.clear()
+        for traffic in self._owed.values():
+            if traffic.exchange.is_expired:
+                traffic.broadcast = None  # frees the model of a process that never returns
+        self.handle(events.Planned())
+
+    def close(self) -> None:
+        """Stop accepting replies, and free the models that no download can continue with."""
+        self.opened = None
+        pending = self._coordinator.pending
+        for traffic in self._owed.values():
+            if pending.keys().isdisjoint(traffic.exchange.devices):
+                traffic.broadcast = None
 
     @property
     def elapsed(self) -> float:
-        """The seconds since the open round was sent."""
+        """The seconds since the last round was sent."""
         return self._clock() - self._opened_at
+
+    def owed_by(self, process: Process) -> ExchangeTraffic | None:
+        return self._owed.get(process)
 
     def reply_seconds(self, stream: Stream) -> float:
         """The seconds since the round to which a stream is replying was sent."""
-        if (owed := self.owed_by(stream)) and not owed.is_open(self.opened):
-            return self._clock() - owed.sent_at
+        traffic = self._owed.get(stream.devices)
+        assert self.opened is not None
+        if traffic is not None and traffic.exchange.round != self.opened.plan.round:
+            return self._clock() - traffic.exchange.sent_at
         return self.elapsed
 
-    def available(self, connected: set[int]) -> set[int]:
-        """The devices that a round may draw; an asynchronous round skips busy processes."""
-        if not (self._devices.max_staleness and self._devices.per_round):
-            return connected
-        busy = (each.devices for each in self._exchanges_of(connected) if each.is_owed)
-        return connected.difference(*busy)
-
-    def owed_by(self, stream: Stream) -> Exchange | None:
-        exchange = self._exchanges.get(stream.devices[0])
-        return exchange if exchange is not None and exchange.is_owed else None
-
     def joined(self, stream: Stream) -> pb.Resume | None:
-        """Offer a new stream to continue its process's exchange, and abandon all others."""
-        opened = self.opened
-        offer = None
-        for exchange in self._exchanges_of(stream.devices):
-            if opened and exchange.can_resume(stream.devices, stream.process_key, opened):
-                received = opened.inbox.uploads.received(stream.devices)
-                offer = pb.Resume(plan_id=exchange.plan_id, offset=received)
-            else:
-                self._abandon(exchange)
-        return offer
+        """Announce a new stream, and return the offer to continue its process's exchange."""
+        process = stream.devices
+        traffic = self._owed.get(process)
+        if traffic is None or self.opened is None:
+            self.handle(events.Joined(process))
+            return None
+
+        is_returning = is_same_key(stream.process_key, traffic.process_key)
+        actions = self.handle(events.Joined(process, is_returning))
+        if events.OfferResume(process) not in actions:
+            return None
+        return pb.Resume(plan_id=traffic.plan_id, offset=self._uploads.received(process))
 
     def ready(self, stream: Stream, resume: pb.Resume | None) -> None:
         """Continue a stream's exchange if its process accepted the offer, or begin a new one."""
-        opened = self.opened
-        exchange = self.owed_by(stream)
-        now = self._clock()
-        if exchange is not None and not self._resume(stream, exchange, resume):
-            self._abandon(exchange)
-        if opened is None or not self._catch_up(stream, opened, now):
+        process = stream.devices
+        traffic = self._owed.get(process)
+        if traffic is None or resume is None:
+            self.handle(events.Ready([process]))
             return
-        # A fixed deadline would count against a process that has had only part of the time.
-        if self._devices.deadline_s is None and not self._stragglers.is_late(stream.devices, now):
-            self.awaited |= opened.cohort.missing.intersection(stream.devices) - self._overdue
 
-    def replied(self, stream: Stream, exchange: Exchange) -> None:
-        """End an exchange. If its round has closed, send the process the open one."""
-        exchange.is_owed, exchange.replied_at, exchange.broadcast = False, self._clock(), None
-        self._overdue.difference_update(stream.devices)
-        if (opened := self.opened) is None:
+        actions = self.handle(events.Ready([process], _resumed_transfer(traffic, resume)))
+        if events.Resume(process) not in actions:
             return
-        is_open = exchange.is_open(opened)
-        if not (is_open or opened.cohort.any_replied(stream.devices)):  # it was empty or too late
-            self._roster.free(stream.devices)
-        self._roster.replied(opened.cohort, stream.devices, exchange.replied_at)
-        if not is_open:
-            self._catch_up(stream, opened, exchange.replied_at)
-
-    def left(self, stream: Stream) -> None:
-        """Keep waiting for a process that has disconnected, but only for a short time."""
-        if exchange := self.owed_by(stream):
-            exchange.disconnected(self._clock())
-        was_outage = self._is_outage
-        self._disconnected |= self.awaited.intersection(stream.devices)
-        if not self._is_outage:
-            self._give_up_disconnected(stream.devices)
-        elif not was_outage:
-            self.awaited |= self._disconnected
-
-    def dismiss(self, devices: Collection[int]) -> None:
-        for exchange in self._exchanges_of(devices):
-            self._abandon(exchange)
-        self.awaited.difference_update(devices)
-
-    def measure_progress(self) -> None:
-        """Read the progress of all unfinished exchanges; call this about once a second."""
-        assert self.opened is not None
-        now = self._clock()
-        method = self.opened.replies.method
-        owed = [each for each in self._exchanges_of(self.opened.cohort.missing) if each.is_owed]
-        # Until half have replied, the server's own link may be the bottleneck.
-        sharing = len(owed) if self._median_s() == math.inf else 1
-        for exchange in owed:
-            if stream := self._streams.get(exchange.devices[0]):
-                total = stream.transferred()
-                max_bytes = exchange.max_bytes(method)
-                exchange.progress.transferred(total, max_bytes, now, sharing)
-        if not self._is_outage:
-            self._give_up_disconnected(self._disconnected)
-
-    def is_progressing(self, devices: Iterable[int]) -> bool:
-        """Return True if the default deadline still waits for one of these devices."""
-        now = self._clock()
-        median_s = self._median_s()
-        return any(each.expires_at(median_s) > now for each in self._exchanges_of(devices))
-
-    def has_transferred(self, devices: Iterable[int], seconds: float) -> bool:
-        since = self._clock() - seconds
-        return any(each.progress.active_at > since for each in self._exchanges_of(devices))
-
-    def deadline_missed(self, missing: Collection[int]) -> list[Exchange]:
-        """Mark the awaited devices as stragglers, and return the exchanges that are overdue."""
-        late = self.awaited.intersection(missing)
-        self._stragglers.deadline_missed(late, self._clock())
-        overdue = [each for each in self._exchanges_of(late) if each.is_owed]
-        if self._devices.deadline_s is None:
-            self._overdue.update(*(each.devices for each in overdue))
-        return overdue
-
-    def repeat_deadline(self) -> None:
-        """Give the missing devices more time. After a fixed deadline, enough replies suffice."""
-        self._overdue -= self.awaited
-        if self._devices.deadline_s is not None:
-            self.awaited = set()
-
-    @property
-    def _is_outage(self) -> bool:
-        """True if so many devices have disconnected that the rest would train with a lower f."""
-        most = max(self._devices.tolerated_per_round, 1)
-        return self._devices.quorum is None and len(self._disconnected) > most
-
-    def _median_s(self) -> float:
-        """The median reply time of the devices that have replied or are awaited; maybe infinite."""
-        assert self.opened is not None
-        missing = (cohort := self.opened.cohort).missing
-        replied = self._exchanges.keys() & set(cohort.devices) - missing - cohort.excluded
-        times = sorted(filter(math.isfinite, (self._exchanges[i].seconds for i in replied)))
-        middle = (len(times) + len(self.awaited & missing) - 1) // 2
-        return times[middle] if 0 <= middle < len(times) else math.inf
-
-    def _catch_up(self, stream: Stream, opened: OpenRound, now: float) -> bool:
-        """Send the open round unless the process is busy; return False if it needs no reply."""
-        if opened.plan.slots_for(stream.devices) == () or opened.cohort.any_replied(stream.devices):
-            return False
-        if not self.owed_by(stream):
-            # Joining again must not give a process more time for the same round.
-            exchanges = self._exchanges_of(stream.devices)
-            earlier = (each.progress for each in exchanges if each.is_open(opened))
-            self._send(stream, opened, now, next(earlier, None))
-        return True
-
-    def _send(
-        self, stream: Stream, opened: OpenRound, now: float, progress: Progress | None = None
-    ) -> None:
-        for hook in self._hooks:
-            hook.sending_round(stream.devices)
-        devices = stream.devices
-        base = stream.base_for(opened.broadcast)
-        plan = opened.plan
-        size = opened.broadcast.size(devices, base)
-        progress = progress or Progress(now, self._devices.min_bytes_per_s)
-        exchange = Exchange(
-            devices, stream.process_key, plan.round, plan.plan_id, base, size, now, progress
-        )
-        exchange.broadcast = opened.broadcast if plan.max_staleness else None
-        self._exchanges.update(dict.fromkeys(devices, exchange))
-        slots = plan.slots_for(devices)
-        self._roster.sent(opened.cohort, [devices[i] for i in slots or range(len(devices))], now)
-        stream.send_round(opened.broadcast, self._byte_count, base)
-
-    def _resume(self, stream: Stream, exchange: Exchange, resume: pb.Resume | None) -> bool:
-        """Continue an exchange on a new stream; return False if it has to begin again."""
-        if resume is None or resume.plan_id != exchange.plan_id:
-            return False
         if resume.has_round:
             stream.rejections.round_sent()
-        elif (opened := self.opened) and exchange.is_recent(opened):
-            if resume.offset >= exchange.down_bytes:
-                return False
-            broadcast = exchange.broadcast or opened.broadcast
-            stream.send_round(broadcast, self._byte_count, exchange.base, resume.offset)
         else:
-            return False
-        exchange.awaited_until = math.inf
-        return True
+            assert traffic.broadcast is not None  # an expired download is not resumed
+            self._send_round(stream, traffic.broadcast, traffic.base, resume.offset)
 
-    def _abandon(self, exchange: Exchange) -> None:
-        if exchange.is_owed:
-            self._roster.free(exchange.devices)
-        exchange.is_owed = False
-        exchange.broadcast = None
-        self._overdue.difference_update(exchange.devices)
-        if self.opened is not None:
-            self.opened.inbox.uploads.forget(exchange.devices)
+    def working(self, traffic: ExchangeTraffic) -> None:
+        """Pass on a Working message; raises MessageError for more than one per second."""
+        exchange = traffic.exchange
+        traffic.working_messages += 1
+        if traffic.working_messages > 1 + self._clock() - exchange.sent_at:
+            reason = "too many Working messages; send one every 10 s"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
+        self.handle(events.Working(exchange.process))
 
-    def _give_up_disconnected(self, devices: Iterable[int]) -> None:
-        now = self._clock()
-        for device in self.awaited.intersection(devices):
-            exchange = self._exchanges.get(device)
-            if exchange is None or not exchange.is_owed or exchange.awaited_until <= now:
-                self.awaited.remove(device)
+    def replied(self, process: Process) -> None:
+        """Announce the last message of a reply."""
+        self._owed.pop(process).broadcast = None
+        self.handle(events.Replied([process]))
 
-    def _exchanges_of(self, devices: Iterable[int]) -> set[Exchange]:
-        return {self._exchanges[device] for device in devices if device in self._exchanges}
+    def measure_progress(self) -> None:
+        """Read the byte counts of all unfinished exchanges; call this about once a second."""
+        if self.opened is None:
+            return
+        method = self.opened.replies.method
+        transfers = {}
+        for process, traffic in self._owed.items():
+            if (stream := self._streams.get(process[0])) is not None:
+                transfers[process] = events.Transfer(
+                    stream.transferred(), traffic.max_bytes(method)
+                )
+        self.handle(events.Measured(transfers))
+
+    def _send(self, process: Process) -> None:
+        opened = self.opened
+        if opened is None:  # the run has ended in the middle of a round
+            return
+        for hook in self._hooks:
+            hook.sending_round(process)
+
+        stream = self._streams[process[0]]
+        base = stream.base_for(opened.broadcast)
+        self._owed[process] = ExchangeTraffic(
+            exchange=self._coordinator.owed[process],
+            process_key=stream.process_key,
+            plan_id=opened.plan.plan_id,
+            base=base,
+            down_bytes=opened.broadcast.size(process, base),
+            broadcast=opened.broadcast,
+        )
+        self._send_round(stream, opened.broadcast, base)
+
+    def _send_round(
+        self, stream: Stream, broadcast: Broadcast, base: int | None, offset: int = 0
+    ) -> None:
+        # A message is charged to the round that is open when it is sent.
+        stream.send_round(broadcast, lambda: self._traffic.current, base, offset)
+
+    def _abandon(self, process: Process) -> None:
+        if (traffic := self._owed.pop(process, None)) is not None:
+            traffic.broadcast = None
+        self._uploads.forget(process)
+
+
+def _resumed_transfer(
+    traffic: ExchangeTraffic, resume: pb.Resume
+) -> Literal["download", "reply"] | None:
+    """The transfer that a process asks to continue; None if its request is not valid."""
+    if resume.plan_id != traffic.plan_id:
+        return None
+    if resume.has_round:
+        return "reply"
+    can_continue = traffic.broadcast is not None and resume.offset < traffic.down_bytes
+    return "download" if can_continue else None
+
+
+def is_same_key(process_key: bytes, other: bytes) -> bool:
+    """Return True if two streams belong to one process. Streams without a key never do."""
+    return bool(process_key) and compare_digest(process_key, other)

@@ -6,14 +6,14 @@ reported as UNAVAILABLE, so that an honest device reconnects and continues from 
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
+from comlad.coordinator import ExponentialBackoff, ProgressTimer
 from comlad.errors import MessageError, Status
 from comlad_server._events import Observer, format_devices
-from comlad_server._limits import ExponentialBackoff, ProgressTimer
 from comlad_server._stream import Stream
 
 # The time that a device may take without progress, for example to load its model. It doubles after
@@ -57,7 +57,7 @@ class Downloads:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._timeouts: Counter[int] = Counter()  # by device id
         self._fetched_bytes: Counter[int] = Counter()  # by device id
-        self._backoff = ExponentialBackoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+        self._backoff = ExponentialBackoff[Hashable](_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         self._next_report: asyncio.TimerHandle | None = None
 
     @asynccontextmanager

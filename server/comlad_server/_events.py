@@ -82,7 +82,7 @@ _WARNINGS = {
     "caught": "{reason}",
     "searching": "recomputing the earlier updates of {devices}",
     "rollback": "{reason}",
-    "repeated": "{reason}; the round stays open",
+    "repeated": "{reason}; the round stays open for {devices}",
     "warning": "{reason}",
     "stopping": "stopping: {reason}",
     "stopped": "the run ended early: {reason}",
@@ -93,7 +93,7 @@ _DEFAULT_DEADLINE = (
     "round {round}: no reply from {devices} after {waited_s:.0f} s. Without [devices] deadline_s, "
     "a round stops waiting for a device that is disconnected, makes no progress for about a "
     "minute, or computes much longer than the median. If enough others reply, training continues "
-    "without it until it replies or reconnects; set deadline_s to wait longer"
+    "without it until it replies or reconnects; set always_await or deadline_s to wait longer"
 )
 _ERRORS = {"no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"}
 # The log level and the template of each event.
@@ -211,6 +211,8 @@ class EventLog:
                 level, text = _LINES[kind]
                 if "waited_s" in event:
                     text = _DEFAULT_DEADLINE
+                if "advice" in event:
+                    text += "; {advice}"
                 if logger.isEnabledFor(level):
                     logger.log(level, "%s", _format_event(text, event), extra=event)
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from comlad.config import split_address
+from comlad.coordinator import events
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, with_earlier_scales
 from comlad.problems import NO_BUFFERS
@@ -170,10 +171,12 @@ def _find_earlier_run(
 def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     count = prepared.experiment.devices.count
-    connections = Connections(Session(prepared).roster, ServerTotals(count), observe)
+    connections = Connections(Session(prepared).coordinator, ServerTotals(count), observe)
     for finding in read_findings(out):
         if finding.out:
-            connections.roster.ban(finding.device, finding.description, finding.round)
+            connections.coordinator.handle(
+                events.Banned(finding.device, finding.description, finding.round)
+            )
     connections.unnotified.expect(range(count), encode_finished(rounds))
     connections.run_is_over = True
     connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final

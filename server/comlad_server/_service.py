@@ -53,7 +53,7 @@ class TrainingService:
         self._prepared = prepared
         self._connections = connections
         self._peers = peers
-        peers.on_revoked = connections.roster.revoke
+        peers.on_revoked = connections.exclude_revoked
 
         problem = prepared.experiment.problem
         needs_samples = states_samples_at_join(problem)
@@ -73,7 +73,9 @@ class TrainingService:
 
         # A join allocates memory for an untrusted peer, so each peer gets one at a time.
         self._join_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._downloads = Downloads(connections.roster.devices.min_bytes_per_s, connections.observe)
+        self._downloads = Downloads(
+            connections.coordinator.devices.min_bytes_per_s, connections.observe
+        )
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Train requests stay encoded until their size is checked."""
@@ -290,6 +292,6 @@ class TrainingService:
         for hook in connections.hooks:
             hook.admit(devices, claims, is_match)
 
-        connections.claims.set_counts(devices, claims)
+        connections.set_counts(devices, claims)
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)

@@ -5,11 +5,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from comlad.rounds import Devices
+from comlad.coordinator import Devices, events
 from comlad.runs import Totals, readable_bytes, staleness_advice
 from comlad.session import ClosedRound
+from comlad_server._dispatch import ExchangeTraffic
 from comlad_server._events import format_devices
-from comlad_server._exchanges import Exchange
 
 # The suggested deadline, as a multiple of the measured time.
 _MARGIN = 1.5
@@ -23,26 +23,45 @@ class SlowDevices:
         self._warn = warn
         self._max_staleness = devices.max_staleness
         self._expired: Counter[int] = Counter()  # asynchronous replies that were too stale
-        self._overdue: dict[int, Exchange] = {}  # the latest one of each device
-        self._measured: dict[int, Exchange] = {}  # the latest of these that ended with a reply
+        self._overdue: dict[int, ExchangeTraffic] = {}  # the latest one of each device
+        self._measured: dict[
+            int, ExchangeTraffic
+        ] = {}  # the latest of these that ended with a reply
+        self._missed_at: dict[int, float] = {}  # the time of each device's last missed deadline
+        self._has_budget = devices.wait_budget is not None
         self._late_replies: Counter[int] = Counter()  # by the first device of a process
 
-    def overdue(self, exchange: Exchange) -> None:
+    def overdue(self, traffic: ExchangeTraffic) -> None:
         """Record that an exchange has missed its deadline."""
-        self._overdue.update(dict.fromkeys(exchange.devices, exchange))
-        exchange.missed_at = time.monotonic()
+        process = traffic.exchange.process
+        self._overdue.update(dict.fromkeys(process, traffic))
+        self._missed_at.update(dict.fromkeys(process, time.monotonic()))
 
-    def replied_late(self, exchange: Exchange) -> None:
+    def replied(self, traffic: ExchangeTraffic) -> None:
         """Log a process's first late reply, and then the second, fourth, eighth and so on."""
-        first_device = exchange.devices[0]
-        if self._overdue.get(first_device) is not exchange:
+        process = traffic.exchange.process
+        first_device = process[0]
+        if self._overdue.get(first_device) is not traffic:
             return
 
-        self._measured.update(dict.fromkeys(exchange.devices, exchange))
+        self._measured.update(dict.fromkeys(process, traffic))
         self._late_replies[first_device] += 1
         if _is_power_of_two(self._late_replies[first_device]):
-            subject = f"{format_devices(exchange.devices)} replied after the deadline"
-            self._warn([f"{subject}: {self._advice(exchange)}"])
+            subject = f"{format_devices(process)} replied after the deadline"
+            self._warn([f"{subject}: {self._advice(traffic)}"])
+
+    def describe_delay(self, delayed: events.Delayed) -> str:
+        """Name the devices that make the run slow, and the setting that limits their effect."""
+        problem = (
+            f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
+            f"while the other devices needed {delayed.others_s:,.1f} s"
+        )
+        if self._has_budget:
+            return f"{problem}; [devices] wait_budget limits this delay"
+        return (
+            f"{problem}; to limit the delay, set [devices] wait_budget = 1, "
+            "which leaves the slowest devices out of most rounds"
+        )
 
     def closed(self, closed: ClosedRound) -> None:
         """Log a device's first expired reply, and then the second, fourth, eighth and so on."""
@@ -84,18 +103,19 @@ class SlowDevices:
             lines.append(f"{_describe_share(unfinished, totals)}: {cause}")
         if slow:
             exchanges = [self._measured[device] for device in slow]
-            slowest = max(exchanges, key=lambda exchange: exchange.seconds)
+            slowest = max(exchanges, key=lambda traffic: traffic.exchange.seconds)
             lines.append(f"{_describe_share(slow, totals)}: {self._advice(slowest)}")
         return lines
 
-    def _unfinished_advice(self, overdue: list[Exchange]) -> str:
+    def _unfinished_advice(self, overdue: list[ExchangeTraffic]) -> str:
         now = time.monotonic()
         waits_s = []
-        for exchange in overdue:
+        for traffic in overdue:
+            exchange = traffic.exchange
             # An abandoned reply was awaited only until the deadline.
-            awaited_until = now if exchange.is_owed else exchange.missed_at
+            awaited_until = now if exchange.is_owed else self._missed_at[exchange.process[0]]
             waits_s.append(awaited_until - exchange.sent_at)
-        size = readable_bytes(max(exchange.down_bytes for exchange in overdue))
+        size = readable_bytes(max(traffic.down_bytes for traffic in overdue))
 
         if self._deadline_s is None:
             remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
@@ -103,15 +123,17 @@ class SlowDevices:
             remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
         return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
 
-    def _advice(self, exchange: Exchange) -> str:
-        down = readable_bytes(exchange.down_bytes)
-        up = readable_bytes(exchange.up_bytes)
+    def _advice(self, traffic: ExchangeTraffic) -> str:
+        exchange = traffic.exchange
+        down = readable_bytes(traffic.down_bytes)
+        up = readable_bytes(traffic.up_bytes)
         measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
         enough = _round_up(_MARGIN * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:
             return (
                 f"{measured}, with too little progress for the default deadline; "
-                f"set [devices] deadline_s = {enough:g} to wait that long"
+                f"set [devices] deadline_s = {enough:g} to wait that long, "
+                f"or always_await = {list(exchange.devices)}"
             )
         return (
             f"{measured}, but [devices] deadline_s is {self._deadline_s:g}; "

@@ -9,18 +9,19 @@ import time
 from typing import Any
 
 from comlad.audit import Auditor, Rollback
+from comlad.coordinator import events
 from comlad.datasets import open_columns
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
-from comlad.session import Session
+from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._audits import AuditDriver, Rollbacks
 from comlad_server._connections import Connections
-from comlad_server._deadline import ReplyWait, wait_for_devices, wait_until_startable
 from comlad_server._events import Observer
 from comlad_server._peers import Peers
 from comlad_server._privacy import RequireNoise, SentRounds
 from comlad_server._recorder import Recorder
 from comlad_server._service import TrainingService
+from comlad_server._waiting import Waiter
 from comlad_server.checkpoints import Checkpoints
 from comlad_server.result_files import Results, versions, write_experiment_file
 
@@ -44,8 +45,10 @@ class TrainingRun:
         self._checkpoints = checkpoints
         experiment = prepared.experiment
         resumed = results.resumed
-        self._session = session = Session(prepared, None if resumed is None else resumed.snapshot)
-        self.connections = connections = Connections(session.roster, results.totals, observe)
+        session = Session(prepared, None if resumed is None else resumed.snapshot)
+        connections = Connections(session.coordinator, results.totals, observe)
+        self._session = session
+        self.connections = connections
         for hook in session.hooks:  # the server's counterpart of each feature that needs I/O
             if isinstance(hook, Auditor):
                 connections.hooks.append(AuditDriver(hook, connections, results.directory, peers))
@@ -55,10 +58,11 @@ class TrainingRun:
             connections.hooks.append(RequireNoise())
             if privacy.is_protected:
                 connections.hooks.append(SentRounds(privacy, experiment.rounds, results))
-        for device in session.roster.last_excluded:  # a device that is not banned was revoked
-            session.roster.revoke(device, "its certificate was revoked")
+        for device in session.last_excluded:  # a device that is not banned was revoked
+            connections.exclude_revoked(device, "its certificate was revoked")
         self.service = TrainingService(prepared, connections, peers)
         self._recorder = Recorder(session, results, checkpoints, connections)
+        self._waiter = Waiter(connections, self._recorder)
 
     async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
         """Run all rounds, and return the summary; it is written even if RoundError is raised."""
@@ -72,7 +76,7 @@ class TrainingRun:
             connections.emit("unfinished", traffic=earlier)
         try:
             if not session.is_over:
-                await wait_for_devices(connections, max_connections)
+                await self._waiter.wait_for_start(max_connections)
                 if open_columns(self._prepared.experiment.problem):
                     self._set_scales()
                 connections.emit("started", round=session.state.round)
@@ -105,49 +109,59 @@ class TrainingRun:
         session = self._session
         connections = self.connections
         recorder = self._recorder
-        claims = connections.claims
-        aggregation = self._prepared.experiment.aggregator
         while not session.is_over:
-            if not session.roster.can_start(connections.ready_devices):
-                connections.close()
-                await recorder.record_all()
-                if session.is_over:
+            if not self._waiter.may_proceed():
+                await recorder.record_all()  # the wait may be long
+                if session.is_over or not await self._waiter.wait():
                     return
-                await wait_until_startable(connections, recorder)
-            connections.warn(claims.new_weight_warnings(session.roster, aggregation))
+
             started = time.perf_counter()
-            opened = session.open_round(connections.dispatcher.available(connections.ready_devices))
-            opened.cohort.samples = claims.samples  # devices may still join
-            connections.open(opened)
+            opened = self._open_round()
             await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
             await recorder.record()  # only now, because devices are idle until the broadcast
-            if session.is_over:
+            if session.is_over or not await self._waiter.wait() or await recorder.poll():
                 return
-            await ReplyWait(opened, connections, recorder).run()
-            if await recorder.poll():
-                return
+
             replied = time.perf_counter()
-            for hook in connections.hooks:
-                await hook.closing()
-            connections.count_traffic()
-            opened.cohort.samples = dict(claims.samples)
-            opened.cohort.held_out = dict(claims.held_out)
-            opened.reports = claims.take_reports()
-            closed = session.close_round(opened)
-            connections.traffic.closed()
-            for hook in connections.hooks:
-                hook.closed(closed)
-            connections.slow.closed(closed)
+            closed = await self._close_round(opened)
             recorder.closed = closed, replied - started, time.perf_counter() - replied
             may_stop = session.may_stop_after(closed)
             del opened, closed  # they hold the round's model
             if session.is_over:  # a hook may still add rounds
-                connections.close()
                 await recorder.complete()
             elif may_stop:
-                connections.close()
                 await recorder.record_all()
             connections.run_is_over = session.is_over
+
+    def _open_round(self) -> OpenRound:
+        connections = self.connections
+        claims = connections.claims
+        coordinator = self._session.coordinator
+        coordinator.handle(events.Claimed(claims.samples))
+        aggregation = self._prepared.experiment.aggregator
+        connections.warn(claims.new_weight_warnings(coordinator, aggregation))
+
+        opened = self._session.open_round()
+        connections.open(opened)
+        return opened
+
+    async def _close_round(self, opened: OpenRound) -> ClosedRound:
+        connections = self.connections
+        claims = connections.claims
+        for hook in connections.hooks:
+            await hook.closing()
+        connections.count_traffic()
+        opened.samples = dict(claims.samples)
+        opened.held_out = dict(claims.held_out)
+        opened.reports = claims.take_reports()
+
+        closed = self._session.close_round(opened)
+        connections.traffic.closed()
+        connections.close()
+        for hook in connections.hooks:
+            hook.closed(closed)
+        connections.slow.closed(closed)
+        return closed
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
@@ -194,6 +208,8 @@ class TrainingRun:
         for hook in connections.hooks:
             summary |= hook.summary()
         slow = connections.slow.warnings(session.totals)
+        if delayed := session.coordinator.delays():
+            slow.append(connections.slow.describe_delay(delayed))
         if warnings := [*slow, *connections.traffic.congestion.warnings]:
             summary["warnings"] = [*warnings, *summary.get("warnings", ())]
         self._results.finish_run(self._prepared, session, summary)
@@ -209,6 +225,8 @@ class TrainingRun:
         if not final.pending:
             return False
         connections.emit("delivering", devices=sorted(final.pending))
-        await connections.deliver_final_model(session.roster.devices.final_wait_s or _FINAL_WAIT_S)
-        session.add_final_reports(final.reports, final.pending.union(connections.absent_devices))
+        await connections.deliver_final_model(
+            session.coordinator.devices.final_wait_s or _FINAL_WAIT_S
+        )
+        session.add_final_reports(final.reports, final.pending.union(session.coordinator.absent()))
         return True

@@ -10,8 +10,9 @@ from expected_errors import raises
 from reply_samples import reply_to
 from samples import small, sparse_payload
 
+from comlad.coordinator import Devices
 from comlad.errors import MessageError, Status
-from comlad.rounds import Devices, Roster
+from comlad.rounds import Roster
 from comlad.runs import Direction
 from comlad.session import OpenRound, Session
 from comlad_server._connections import Connections

@@ -8,8 +8,8 @@ import pytest
 from expected_errors import raises
 from samples import small
 
+from comlad.coordinator import SILENCE_S, Devices
 from comlad.errors import MessageError
-from comlad.rounds import SILENCE_S, Devices
 from comlad.session import OpenRound, Session
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast

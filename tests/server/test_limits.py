@@ -3,8 +3,8 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
+from comlad.coordinator import Devices
 from comlad.errors import MessageError, Status
-from comlad.rounds import Devices
 from comlad_server._limits import (
     ExponentialBackoff,
     JoinRateLimit,

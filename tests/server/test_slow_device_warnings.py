@@ -1,11 +1,11 @@
 from types import SimpleNamespace
 
 import pytest
+from comlad_server._exchanges import Exchange, Progress
 
-from comlad.rounds import Devices
+from comlad.coordinator import Devices
 from comlad.runs import Totals
 from comlad_server import _slow_devices
-from comlad_server._exchanges import Exchange, Progress
 from comlad_server._slow_devices import SlowDevices
 
 

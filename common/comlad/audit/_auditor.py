@@ -19,11 +19,12 @@ from comlad.audit._commitments import EMPTY_DIGEST, Case, RawReplies, SentReply,
 from comlad.audit._settings import Audit, Draw, needs_commitments
 from comlad.audit._verifier import Verdict, Verifier
 from comlad.compression import Buffer
+from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method, model_checksum
 from comlad.rng import Purpose, RandomStream, device_generator, restart, run_generator
-from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState, array_digest
+from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState, array_digest
 from comlad.runs import AuditRecord, Finding
 
 
@@ -124,7 +125,7 @@ class Auditor(RoundHook):
     Args:
         settings: The resolved [audit] table.
         method: The method whose replies are recomputed.
-        roster: The run's roster, in which the auditor bans and evicts devices.
+        coordinator: The run's coordinator, which the auditor tells about bans.
         rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
             failed audit near the end extends the run.
         start: The server's state before the first round of this process.
@@ -142,7 +143,7 @@ class Auditor(RoundHook):
         self,
         settings: Audit,
         method: Method,
-        roster: Roster,
+        coordinator: Coordinator,
         *,
         rounds: int,
         start: ServerState,
@@ -152,7 +153,7 @@ class Auditor(RoundHook):
         self.method = method
         self.rounds = rounds
         self.planned_rounds = rounds
-        self.roster = roster
+        self.coordinator = coordinator
         self.discarded = start.discarded
         self.heterogeneous = set(settings.heterogeneous or ())  # a server adds to this set
         self.verifier = Verifier(method, self.heterogeneous)
@@ -202,13 +203,16 @@ class Auditor(RoundHook):
 
         self.add(Finding(*fields) for fields in values.get("findings", ()))
 
-    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
         if plan.sent is not None:  # a device with a corrupted model would look Byzantine
             plan = replace(plan, checksum=model_checksum(plan.model))
         self.replies = RawReplies(
             estimator=self.method.estimator,
             plan=plan,
             cohort=cohort,
+            earlier_plans=earlier_plans,
             states=state.estimator_states,
             committed=self.committed if self.has_commitments else None,
         )
@@ -327,7 +331,7 @@ class Auditor(RoundHook):
                 self._passed[device] = passed[-self.settings.forgive :]
 
         for device, wrong_round in audit.first_wrong.items():
-            if device not in self.roster.banned:
+            if device not in self.coordinator.roster.banned:
                 reason = (
                     f"its reply in round {wrong_round} was wrong, or followed from a forged state"
                 )
@@ -346,8 +350,10 @@ class Auditor(RoundHook):
 
             next_round = finding.round + 1
             if finding.out:
-                self.roster.ban(finding.device, finding.description, next_round)
-            self.roster.evict(finding.device, next_round)
+                self.coordinator.handle(
+                    events.Banned(finding.device, finding.description, next_round)
+                )
+            self.coordinator.handle(events.Evicted(finding.device, next_round))
             # Extend the run after a warning too; otherwise a device could attack near the end and
             # withhold its state.
             self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
@@ -355,7 +361,7 @@ class Auditor(RoundHook):
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
         """Ban the devices that share the certificate of a banned device."""
         reason = f"it has the same certificate as device {finding.device}"
-        others = [device for device in devices if device not in self.roster.banned]
+        others = [device for device in devices if device not in self.coordinator.roster.banned]
         self.add(Finding(device, finding.round, kind="key", reason=reason) for device in others)
 
     def restart(self, findings: Iterable[Finding]) -> None:

@@ -18,16 +18,17 @@ from numpy.typing import NDArray
 from comlad.audit._settings import COMMITMENT_BYTES
 from comlad.coding import Coding
 from comlad.compression import Buffer
+from comlad.coordinator import Cohort
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
 from comlad.problems import Arrays
 from comlad.rounds import (
     NO_STATE,
     Assignment,
-    Cohort,
     DeviceStates,
     LastAccepted,
     Payloads,
+    Plans,
     RoundPlan,
     array_digest,
 )
@@ -74,6 +75,7 @@ class RawReplies:
     estimator: Estimator
     plan: RoundPlan
     cohort: Cohort
+    earlier_plans: Plans
     states: Mapping[int, StateVectors]  # the server's estimator states before the round
     committed: Mapping[int, Sequence[bytes]] | None  # as in `Auditor`; None without commitments
     _sent: dict[int, SentReply] = field(default_factory=dict)
@@ -120,7 +122,7 @@ class RawReplies:
 
     def plan_of(self, device: int) -> RoundPlan:
         """The plan that a device replied to; in asynchronous rounds it may be an earlier one."""
-        return self.cohort.plans.get(self.cohort.round_of(device), self.plan)
+        return self.earlier_plans.get(self.cohort.round_of(device), self.plan)
 
     def has_state(self, device: int) -> bool:
         """Return True if a device continues from the state after an earlier reply."""

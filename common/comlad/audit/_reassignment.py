@@ -12,7 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState
+from comlad.coordinator import Cohort
+from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState
 
 _FORGETTING_FACTOR = 0.9
 # Smaller scores become 0, so that devices get their own subsets back 44 rounds after one miss.
@@ -23,28 +24,27 @@ class Reassignment(RoundHook):
     """Changes the permutation of runs in which each device computes one subset.
 
     Args:
-        roster: The run's roster. Its busy devices do not count as missing.
+        count: N, the number of devices.
         copies: The subsets that only repeat data, and need no substitute.
         saved: The result of `state` in a checkpoint; None for a new run.
     """
 
     name = "reassignment"
 
-    def __init__(
-        self, roster: Roster, copies: Collection[int], saved: HookState | None = None
-    ) -> None:
-        self._roster = roster
+    def __init__(self, count: int, copies: Collection[int], saved: HookState | None = None) -> None:
         self._copies = list(copies)
-        zeros = np.zeros(roster.devices.count)
+        zeros = np.zeros(count)
         self._scores = saved.arrays if saved else {"devices": zeros, "subsets": zeros}
 
-    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
         self._cohort = cohort
         return self.reassigned(plan)
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         cohort = self._cohort
-        missing = cohort.missing.difference(self._roster.busy)
+        missing = cohort.missing - cohort.pending.keys()  # a busy device is not unreliable
         self.missed({*missing, *cohort.rejected, *cohort.excluded})
 
     def state(self) -> HookState:

@@ -24,14 +24,15 @@ from numpy.typing import NDArray
 from comlad.audit._auditor import Auditor
 from comlad.audit._commitments import DIGEST_BYTES
 from comlad.compression import Buffer
+from comlad.coordinator import Cohort, events
 from comlad.estimators import StateVectors, Vector
 from comlad.rng import device_key
 from comlad.rounds import (
     Assignment,
-    Cohort,
     DeviceGroup,
     HookState,
     LastAccepted,
+    Plans,
     RoundHook,
     RoundPlan,
     ServerState,
@@ -82,7 +83,9 @@ class Rollback(RoundHook):
         self.last: RollbackRecord | None = None  # of the last closed round, if it had a search
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded)
 
-    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
         self._before = state
         return plan
 
@@ -166,7 +169,7 @@ class Rollback(RoundHook):
 
         total_discarded = state.round - position
         auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
-        auditor.roster.busy = {}
+        auditor.coordinator.handle(events.RolledBack())
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + total_discarded)
         assert self.last is not None
         newly_discarded = total_discarded - state.discarded

@@ -13,13 +13,14 @@ from comlad.attacks import PoisonsData
 from comlad.audit import needs_commitments
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor, mask_scope, preserved_structure
+from comlad.coordinator import Devices
 from comlad.datasets import is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Ef14, Estimator, RoSdhb, keeps_own_model
 from comlad.method import Local, StateLayout
 from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
 from comlad.problems import PROBLEMS, External, Problem
-from comlad.rounds import AttackTarget, Devices, default_target
+from comlad.rounds import AttackTarget, default_target
 from comlad.runs import Evaluation
 
 Runner = Literal["inprocess", "processes", "kubernetes"]

@@ -11,6 +11,7 @@ from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
 from comlad.config import error_context, invalid, require
+from comlad.coordinator import Devices
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
@@ -20,7 +21,7 @@ from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import External, Problem, Trigger
 from comlad.rng import RandomStream, run_generator
-from comlad.rounds import AttackOptions, Devices, byzantine_devices
+from comlad.rounds import AttackOptions, byzantine_devices
 from comlad.runs import Evaluation
 from comlad.steps import Step
 

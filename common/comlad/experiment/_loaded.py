@@ -4,11 +4,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from comlad.coordinator import Coordinator
 from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
 from comlad.method import Method
 from comlad.problems import Arrays, Data, Objective
-from comlad.rounds import HookState, Roster, RoundHook, ServerState
+from comlad.rounds import HookState, RoundHook, ServerState
 from comlad.runs import Totals
 
 Saved = Mapping[str, HookState]  # by the name of the hook
@@ -83,13 +84,12 @@ class Feature:
         """The warnings that depend on the data or on the stages of a round."""
         return ()
 
-    def configure(self, roster: Roster) -> None:
-        """Set up a new roster."""
-
-    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+    ) -> Hooks:
         """Create the feature's round hooks, from their `saved` states if the run is resumed."""
         return ()
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        """The keys that the feature adds to summary.json; `samples` are the roster's."""
+        """The keys that the feature adds to summary.json; `samples` are the claimed counts."""
         return {}

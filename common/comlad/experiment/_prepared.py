@@ -1,6 +1,6 @@
 """`Prepared`: the stages, initial model, evaluation and data of a run."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
 from typing import Any, cast
 
@@ -8,6 +8,7 @@ import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
 from comlad.coding import possible_subsets
+from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.datasets import select_subsets, weights_by_samples
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.experiment._experiment import Experiment, ExternalAttack
@@ -31,7 +32,7 @@ from comlad.method import (
 from comlad.network import Fleet
 from comlad.problems import Arrays, Objective, ScaledObjective
 from comlad.rng import RandomStream, run_generator
-from comlad.rounds import DeviceGroup, Roster, RoundHook, ServerState, device_group
+from comlad.rounds import DeviceGroup, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 
@@ -107,16 +108,20 @@ class Prepared(Loaded):
             return defaults
         return read_start_buffers(start_from, like=defaults)
 
-    def roster(self) -> Roster:
-        roster = Roster(self.experiment.devices, self.experiment.seed, self.method.aggregator)
-        for feature in self.features:
-            feature.configure(roster)
-        return roster
+    def coordinator(
+        self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
+    ) -> Coordinator:
+        experiment = self.experiment
+        weigh = experiment.weighting if weights_by_samples(experiment.problem) else None
+        if samples is None and self.data.train:  # otherwise the devices claim their counts
+            samples = self.samples
+        policy = TallyPolicy(experiment.devices, self.method.aggregator, weigh)
+        return Coordinator(policy, experiment.seed, samples, was_absent)
 
-    def hooks(self, roster: Roster, start: ServerState, saved: Saved) -> list[RoundHook]:
+    def hooks(self, coordinator: Coordinator, start: ServerState, saved: Saved) -> list[RoundHook]:
         hooks: list[RoundHook] = []
         for feature in self.features:
-            hooks.extend(feature.hooks(self.method, roster, start, saved))
+            hooks.extend(feature.hooks(self.method, coordinator, start, saved))
         return hooks
 
     def device_group(self) -> DeviceGroup:

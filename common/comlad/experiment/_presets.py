@@ -11,11 +11,11 @@ from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, error_context, invalid, require
+from comlad.coordinator import Devices
 from comlad.datasets import SampleData
 from comlad.errors import ConfigError
 from comlad.method import Local
 from comlad.problems import External, Problem
-from comlad.rounds import Devices
 
 Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]

@@ -7,13 +7,14 @@ import numpy as np
 
 from comlad.coding import DecodableCoding
 from comlad.config import write_ids
+from comlad.coordinator import Devices
 from comlad.errors import listed
 from comlad.estimators import Vector
 from comlad.experiment._loaded import Loaded
 from comlad.experiment._toml_tables import write_experiment
 from comlad.method import Method
 from comlad.problems import PredictingObjective, Pretrained, recalls
-from comlad.rounds import Devices, ServerState
+from comlad.rounds import ServerState
 from comlad.runs import Metrics, Totals, metrics_to_json, model_sha256, staleness_advice
 
 # The thresholds of the warnings about the final model.

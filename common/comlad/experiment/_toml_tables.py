@@ -29,6 +29,7 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
+from comlad.coordinator import Devices
 from comlad.errors import ConfigError, ErrorCode
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
@@ -37,7 +38,7 @@ from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import PROBLEMS, Pretrained
-from comlad.rounds import AttackOptions, Devices
+from comlad.rounds import AttackOptions
 from comlad.runs import Evaluation
 from comlad.steps import STEPS
 

@@ -54,6 +54,13 @@ class Delivery(NamedTuple):
     reply_bytes: int
 
 
+class Activity(NamedTuple):
+    """The progress of an exchange at one moment."""
+
+    remaining_bytes: float  # to download and upload; infinite if a link never carries them
+    is_computing: bool = False
+
+
 class _StageStart(NamedTuple):
     """The time at which a process's exchange enters a stage."""
 
@@ -125,6 +132,44 @@ class Timeline:
                 arrived.append(process)
                 until = now  # collect only the replies that arrive at the same time
 
+    def activities(self, now: float) -> dict[Process, Activity]:
+        """The progress of all exchanges, once `next_replies` has run until `now`."""
+        activities = {}
+        for time, process, stage in self._events:
+            if stage == _ARRIVED:
+                link_end = time - self._channel(process, _UP).delay_s
+                activities[process] = self._transferring(process, _UP, now, link_end)
+                continue
+            exchange = self.exchanges[process]
+            link_end = time - exchange.compute_s - self._channel(process, _DOWN).delay_s
+            if now < link_end:
+                activities[process] = self._transferring(process, _DOWN, now, link_end)
+            else:
+                activities[process] = Activity(exchange.reply_bytes, is_computing=True)
+
+        for direction, shared in enumerate(self._shared):
+            served = shared.served_at(now)
+            for served_at_end, process, link_end in shared.flows:
+                on_server_link = served_at_end - served if shared.next_end < math.inf else math.inf
+                activities[process] = self._transferring(
+                    process, direction, now, link_end, on_server_link
+                )
+        return activities
+
+    def _transferring(
+        self, process: Process, direction: int, now: float, link_end: float, at_least: float = 0.0
+    ) -> Activity:
+        """The activity of a process whose own link carries its message until `link_end`."""
+        if link_end == math.inf:
+            return Activity(math.inf)
+        channel = self._channel(process, direction)
+        remaining = at_least
+        if channel.capacity.bytes_per_s < math.inf:  # an unlimited link waits only for outages
+            remaining = max(channel.carried(now, link_end), at_least)
+        if direction == _DOWN:
+            remaining += self.exchanges[process].reply_bytes
+        return Activity(remaining)
+
     def state(self) -> dict[str, Any]:
         """A copy of the exchanges as JSON values."""
         return {
@@ -184,7 +229,7 @@ class _SharedChannel:
             self.next_end = self.channel.departure(time, remaining_bytes * len(self.flows))
 
     def add(self, process: Process, now: float, size: int, device_link_end: float) -> None:
-        served = self._served_at(now)
+        served = self.served_at(now)
         heappush(self.flows, _Flow(served + size, process, device_link_end))
         self.resume(now, served)
 
@@ -195,12 +240,12 @@ class _SharedChannel:
         return flow
 
     def remove(self, process: Process, now: float) -> None:
-        served = self._served_at(now)
+        served = self.served_at(now)
         # A sorted list is a valid heap.
         self.flows = sorted(flow for flow in self.flows if flow.process != process)
         self.resume(now, served)
 
-    def _served_at(self, now: float) -> float:
+    def served_at(self, now: float) -> float:
         if not self.flows:
             return self.served
         return self.served + self.channel.carried(self.time, now) / len(self.flows)

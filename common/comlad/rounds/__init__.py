@@ -1,13 +1,13 @@
 """One training round as pure functions: no I/O, no clock and no global randomness.
 
-    cohort = roster.open(state.round)
+    cohort = coordinator.open(state.round)
     plan = plan_round(method, state, cohort.participants)
     payloads, states = device_messages(group, plan.assignment_for(group.devices), states)
-    replies = Replies(method, plan, cohort)
+    replies = Replies(method, plan, coordinator)
     replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
-    state, outcome = close_round(state, replies, roster.close(cohort))
+    state, outcome = close_round(state, replies, coordinator.close())
 
-A round knows the stages of a `Method`, the `Roster` and hooks, but not the experiment. Results
+A round knows the stages of a `Method`, the `Coordinator` and hooks, but not the experiment. Results
 are bit-identical regardless of the order in which replies arrive and of how devices are grouped
 into processes.
 
@@ -24,13 +24,8 @@ from comlad.rounds._attacker import (
     overheard,
     with_cache_view,
 )
-from comlad.rounds._cohort import Cohort
 from comlad.rounds._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
 from comlad.rounds._devices import (
-    COMPUTATION_FACTOR,
-    SHORTEST_DEADLINE_S,
-    SILENCE_S,
-    Devices,
     Secrets,
     byzantine_devices,
     process_groups,
@@ -40,13 +35,13 @@ from comlad.rounds._plan import (
     Assignment,
     CachedUpdate,
     LastAccepted,
+    Plans,
     RoundPlan,
     ServerState,
     UpdateCache,
     plan_round,
 )
 from comlad.rounds._replies import Replies, read_buffers
-from comlad.rounds._roster import Roster
 from comlad.rounds._server import Outcome, close_round
 from comlad.rounds._states import (
     NO_STATE,
@@ -57,28 +52,23 @@ from comlad.rounds._states import (
 )
 
 __all__ = [
-    "COMPUTATION_FACTOR",
     "NO_STATE",
-    "SHORTEST_DEADLINE_S",
-    "SILENCE_S",
     "Arithmetic",
     "ArithmeticProbe",
     "Assignment",
     "AttackOptions",
     "AttackTarget",
     "CachedUpdate",
-    "Cohort",
     "DeviceGroup",
     "DeviceRound",
     "DeviceState",
     "DeviceStates",
-    "Devices",
     "HookState",
     "LastAccepted",
     "Outcome",
     "Payloads",
+    "Plans",
     "Replies",
-    "Roster",
     "RoundHook",
     "RoundPlan",
     "Secrets",

@@ -12,13 +12,14 @@ from numpy.typing import NDArray
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
 from comlad.config import has_shortcut
+from comlad.coordinator import draw_participants
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
 from comlad.rounds._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
-from comlad.rounds._devices import Secrets, draw_participants
+from comlad.rounds._devices import Secrets
 from comlad.rounds._plan import Assignment, draw_tasks
 from comlad.rounds._states import NO_STATE, DeviceStates
 

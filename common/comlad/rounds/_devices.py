@@ -1,224 +1,16 @@
-"""The [devices] table, and the random draws of keys, Byzantine devices and participants."""
+"""The roles of the devices: which are Byzantine, their keys, and which share a process."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property
-from math import comb, inf
-from typing import Literal
+from functools import cached_property
 
-from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, tolerated_count
-from comlad.config import NonNegativeInt, PositiveFloat, PositiveInt32, Validated, require
+from comlad.config import require
+from comlad.coordinator import Devices
 from comlad.errors import ConfigError
 from comlad.problems import Objective
 from comlad.rng import RandomStream, device_key, run_generator
 
-# With partial participation, f is chosen so that a round has more attackers than f with a
-# probability below one in this number.
-_ROUNDS_PER_FAILURE = 10**6
-_DEFAULT_GRACE = 1.5
-# The server and the simulated clock apply these limits if [devices] deadline_s is not set.
-SHORTEST_DEADLINE_S = 10.0  # a round's deadline is never shorter
-SILENCE_S = 60.0  # the longest time for which a device may make no progress
-COMPUTATION_FACTOR = 10  # the longest computation, as a multiple of the median reply time
-
 _Groups = tuple[tuple[int, ...], ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Devices(Validated):
-    """The [devices] table.
-
-    Args:
-        count: N, the number of devices and of data subsets.
-        byzantine: The number of Byzantine devices to choose at random, or a list of their ids.
-        redraw: Draw a new set of Byzantine devices in every round.
-        tolerate: f, the number or fraction of devices that the aggregator expects to be Byzantine
-            (default: `byzantine`, ignoring an override that sets it to 0). With sample weights, a
-            fraction refers to the samples, and an integer assumes that the devices with the most
-            samples attack. With `per_round`, f is lowered to a number of attackers that fewer than
-            one in 10⁶ rounds exceeds, and stays below half of `per_round`.
-        deadline_s: The number of seconds after which a round closes even if replies are missing. By
-            default, a round waits for each device until its download, computation or upload has
-            made no progress for 60 s.
-        final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
-            final model (default: 600).
-        min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
-            for a device that transfers a model, a reply or its dataset more slowly.
-        quorum: The number of accepted replies that a round needs by its deadline (default: as many
-            as the aggregator needs). If a quorum is set, a run starts without the remaining devices
-            once this many have been connected for `deadline_s` (or 10 s if that is unset).
-        too_few: The action when a round has too few replies at its deadline. "repeat" extends the
-            round by another deadline, "stop" ends the run, and "skip" leaves the model unchanged.
-            With `per_round`, "repeat" acts like "skip".
-        repeats: The number of times that "repeat" may extend a round before the run is stopped.
-        missing: How a missing device is counted. "slow" assumes that it is honest, so f stays as
-            high as the aggregator allows. "fault" assumes that it is Byzantine, and lowers f.
-        per_round: The number of connected devices that are sampled for each round (default: all).
-        max_staleness: A positive value makes rounds asynchronous: the server reuses each device's
-            latest update until its staleness exceeds this many rounds. Only newly arrived replies
-            count toward `quorum`. In asynchronous rounds, `quorum` defaults to f + 1 or half of the
-            devices per round, whichever is smaller.
-        grace: A round waits for stragglers until this multiple of the median reply time has passed
-            (default: 1.5 with `max_staleness`; otherwise a round waits until its deadline).
-        samples: With [problem] weights = "samples", the verified sample count of each device. If a
-            device claims more samples, the server uses this count instead.
-        cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
-            devices report their own counts, `samples` is unset and f is a positive integer, the
-            default is 1 / (3f + 1), or 1 / N if that is larger. A value of 1 turns the cap off.
-        command: With [problem] kind = "external", the training script that `comlad run` and `comlad
-            study` start once per device, such as ["python", "train.py"].
-        directory: The working directory of `command` (default: that of the experiment file).
-    """
-
-    count: PositiveInt32
-    byzantine: int | tuple[int, ...] = 0
-    redraw: bool = False
-    tolerate: int | float | None = None
-    deadline_s: PositiveFloat | None = None
-    min_bytes_per_s: PositiveFloat = 1000.0
-    quorum: int | None = None
-    too_few: Literal["repeat", "stop", "skip"] = "repeat"
-    repeats: NonNegativeInt = 10
-    missing: Literal["slow", "fault"] = "slow"
-    per_round: int | None = None
-    samples: tuple[int, ...] | None = None
-    cap: float | None = None
-    max_staleness: int = 0
-    grace: float | None = None
-    final_wait_s: float | None = None
-    command: tuple[str, ...] | None = None
-    directory: str | None = None
-
-    def __post_init__(self) -> None:
-        Validated.__post_init__(self)
-        wait_s = self.final_wait_s
-        require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
-        self._check_byzantine()
-        self._check_participation()
-
-        require(self.command != (), "command", [], "must name a program")
-        if self.directory is not None:
-            has_command = self.command is not None
-            require(has_command, "directory", self.directory, "requires command", code="conflict")
-        self._check_weights()
-
-    def _check_byzantine(self) -> None:
-        count = self.count
-        byzantine = self.byzantine
-        f = self.byzantine_count
-        if isinstance(byzantine, tuple):
-            are_distinct = len(set(byzantine)) == f
-            all_exist = all(0 <= device < count for device in byzantine)
-            requirement = f"must be distinct ids from 0 to {count - 1}"
-            require(are_distinct and all_exist, "byzantine", byzantine, requirement)
-            requirement = "must be a number if redraw is true"
-            require(not self.redraw, "byzantine", byzantine, requirement, code="conflict")
-
-        minority = f"must be less than half of the {count} devices"
-        require(f >= 0, "byzantine", f, "must be at least 0")
-        require(2 * f < count, "byzantine", f, minority)
-        if isinstance(self.tolerate, float):
-            check_tolerance("tolerate", self.tolerate)
-        require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
-        require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
-
-    def _check_participation(self) -> None:
-        count = self.count
-        drawn = self.participants
-        require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
-        if self.quorum is not None:
-            require(1 <= self.quorum <= drawn, "quorum", self.quorum, f"must be from 1 to {drawn}")
-
-        staleness = self.max_staleness
-        grace = self.grace
-        require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
-        require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
-
-    def _check_weights(self) -> None:
-        count = self.count
-        if self.samples is not None:
-            are_counts = all(is_sample_count(samples) for samples in self.samples)
-            requirement = f"must have {count} entries, each {SAMPLE_COUNT}"
-            require(len(self.samples) == count and are_counts, "samples", self.samples, requirement)
-        if self.cap is not None:
-            require(1 / count <= self.cap <= 1, "cap", self.cap, f"must be from 1/{count} to 1")
-
-    @property
-    def byzantine_count(self) -> int:
-        """N − H, the number of Byzantine devices."""
-        return len(self.byzantine) if isinstance(self.byzantine, tuple) else self.byzantine
-
-    @property
-    def tolerated(self) -> int:
-        """f, the number of Byzantine devices that the aggregator expects in the whole run."""
-        if isinstance(self.tolerate, float):
-            return tolerated_count(self.tolerate, self.count)
-        return self.byzantine_count if self.tolerate is None else self.tolerate
-
-    @property
-    def participants(self) -> int:
-        """The number of devices that are drawn for each round."""
-        return self.count if self.per_round is None else self.per_round
-
-    @property
-    def aggregated(self) -> int:
-        """The number of updates that the aggregator receives if no device is missing."""
-        return self.count if self.max_staleness else self.participants
-
-    @property
-    def required_replies(self) -> int:
-        """The quorum. By default an asynchronous round needs at least one honest reply."""
-        if self.quorum is not None or not self.max_staleness:
-            return self.quorum or 0
-        half = _ceil_divide(self.participants, 2)
-        return min(self.tolerated + 1, half)
-
-    @property
-    def grace_factor(self) -> float | None:
-        """`grace` or its default; None if a round waits until its deadline."""
-        if self.grace is not None:
-            return self.grace
-        return _DEFAULT_GRACE if self.max_staleness else None
-
-    @property
-    def byzantine_per_round(self) -> int:
-        """The mean number of Byzantine updates in a round, rounded up but kept a minority."""
-        mean = _ceil_divide(self.byzantine_count * self.aggregated, self.count)
-        largest_minority = (self.aggregated - 1) // 2
-        return min(mean, max(largest_minority, 1))
-
-    @property
-    def tolerated_per_round(self) -> int:
-        """The number of Byzantine devices that the aggregator expects in one round."""
-        if self.aggregated == self.count:
-            return self.tolerated
-        return _tolerated_of_drawn(self.count, self.tolerated, self.participants)
-
-    @property
-    def skips_rounds(self) -> bool:
-        """True if a round with too few replies closes without changing the model."""
-        return self.too_few == "skip" or (self.too_few == "repeat" and self.per_round is not None)
-
-    def probability_of_more(self, byzantine: int) -> float:
-        """The probability that a round draws more than this number of the f attackers."""
-        count = self.count
-        f = self.tolerated
-        drawn = self.aggregated
-        larger_counts = range(byzantine + 1, min(f, drawn) + 1)
-        ways = sum(comb(f, k) * comb(count - f, drawn - k) for k in larger_counts)
-        return ways / comb(count, drawn)
-
-    def describe_participants(self) -> str | None:
-        """Describe partial participation and its risk in one line; None if all participate."""
-        if self.per_round is None:
-            return None
-        text = f"{self.per_round} of {self.count} participate in each round"
-        if self.tolerated:
-            expected = self.tolerated_per_round
-            probability = self.probability_of_more(expected)
-            rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
-            text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
-        return text
 
 
 @dataclass(frozen=True, eq=False)
@@ -274,36 +66,6 @@ def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[
     return frozenset(rng.permutation(devices.count)[: devices.byzantine].tolist())
 
 
-def draw_participants(
-    devices: Devices, seed: int, round: int, connected: Collection[int] | None = None
-) -> tuple[int, ...] | None:
-    """Draw the ascending ids of a round's participants; None if all devices participate.
-
-    They are the first connected devices in a random order of all devices, so that the absence of a
-    device that was not drawn does not change the draw.
-    """
-    if devices.per_round is None:
-        return None
-    rng = run_generator(seed, RandomStream.PARTICIPANTS, round)
-    order = rng.permutation(devices.count).tolist()
-    if connected is not None:
-        order = [device for device in order if device in connected]
-    return tuple(sorted(order[: devices.per_round]))
-
-
-@cache
-def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
-    """The smallest number of attackers that is almost never exceeded, capped below half."""
-    largest_minority = (drawn - 1) // 2
-    all_draws = comb(count, drawn)
-    ways = 0  # the number of draws with at least `byzantine` attackers
-    for byzantine in range(min(f, drawn), 0, -1):
-        ways += comb(f, byzantine) * comb(count - f, drawn - byzantine)
-        if ways * _ROUNDS_PER_FAILURE >= all_draws:
-            return min(byzantine, largest_minority)
-    return 0
-
-
 def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Groups, _Groups]:
     """The device ids of each comlad-device process, and of each comlad-byzantine process.
 
@@ -316,10 +78,6 @@ def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Grou
     honest_groups = _chunks(sorted(everyone - byzantine), per_process)
     byzantine_groups = _chunks(sorted(byzantine), per_process)
     return honest_groups, byzantine_groups
-
-
-def _ceil_divide(numerator: int, denominator: int) -> int:
-    return (numerator + denominator - 1) // denominator
 
 
 def _chunks(ids: list[int], size: int) -> _Groups:

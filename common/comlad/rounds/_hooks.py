@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 from numpy.typing import NDArray
 
 from comlad.compression import Buffer
+from comlad.coordinator import Cohort
 from comlad.estimators import Vector
-from comlad.rounds._cohort import Cohort
-from comlad.rounds._plan import RoundPlan, ServerState
+from comlad.rounds._plan import Plans, RoundPlan, ServerState
 
 
 class HookState(NamedTuple):
@@ -27,8 +27,13 @@ class RoundHook:
     name = ""  # in snapshots
     rounds = 0  # the run is extended to at least this number of rounds
 
-    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
-        """Start observing a round, and return the plan to broadcast."""
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
+        """Start observing a round, and return the plan to broadcast.
+
+        `earlier_plans` are those of the rounds in `cohort.earlier_rounds`.
+        """
         return plan
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:

@@ -152,6 +152,9 @@ class RoundPlan(Assignment):
         )
 
 
+Plans = Mapping[int, RoundPlan]  # by round
+
+
 def plan_round(
     method: Method, state: ServerState, participants: _Ids | None = None, max_staleness: int = 0
 ) -> RoundPlan:

@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Buffer, Payload, mask_for, read_all
+from comlad.coordinator import Coordinator, DeviceStatus, events
 from comlad.errors import MessageError, Status
 from comlad.method import Collector, Method, is_finite
 from comlad.process.memory import release, spooled
-from comlad.rounds._cohort import Cohort
 from comlad.rounds._hooks import RoundHook
-from comlad.rounds._plan import RoundPlan
+from comlad.rounds._plan import Plans, RoundPlan
 
 # A device id, and the bytes of its values and of its indices.
 Reply = tuple[int, Buffer, bytes]
@@ -27,16 +27,28 @@ _BLOCK = 2**20
 
 
 class Replies:
-    """The replies that arrive during one round. Each device has one attempt."""
+    """The replies that arrive during the coordinator's open round. Each device has one attempt.
+
+    Args:
+        earlier_plans: The plans that busy devices were sent in earlier rounds.
+    """
 
     def __init__(
-        self, method: Method, plan: RoundPlan, cohort: Cohort, hooks: Sequence[RoundHook] = ()
+        self,
+        method: Method,
+        plan: RoundPlan,
+        coordinator: Coordinator,
+        hooks: Sequence[RoundHook] = (),
+        earlier_plans: Plans | None = None,
     ) -> None:
+        cohort = coordinator.cohort
+        assert cohort is not None
         self.method = method
         self.plan = plan
         self.cohort = cohort
+        self.coordinator = coordinator
         self._hooks = hooks
-        self.plans = {**cohort.plans, plan.round: plan}
+        self.plans = {**(earlier_plans or {}), plan.round: plan}
         self.collector: Collector = _Copies()
         if not plan.max_staleness:
             self.collector = method.aggregator.open(cohort.devices, plan.common_mask_key)
@@ -44,6 +56,7 @@ class Replies:
         self.checksums: dict[int, int] = {}  # the CRC-32 of the values, if it identifies a state
         self.buffers: dict[int, NDArray[Any]] = {}
         self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
+        self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""
@@ -69,12 +82,12 @@ class Replies:
         """
         errors: dict[int, Exception] = {}
         seen: set[int] = set()
-        missing = self.cohort.missing
+        expected = self.cohort.expected
         # The replies to decode, by the identity of their compressor and then by position.
         by_compressor: dict[int, list[tuple[int, Reply]]] = defaultdict(list)
         for position, (device, values, indices) in enumerate(replies):
             try:
-                if device in missing and device not in seen:
+                if device in expected and device not in seen:
                     seen.add(device)
                     if steps and steps[position]:
                         self._claim_steps(device, steps[position])
@@ -82,8 +95,8 @@ class Replies:
                     reply = self._apply_hooks(device, values, indices)
                     compressor = self.compressors[device]
                     by_compressor[id(compressor)].append((position, reply))
-                elif device in self.cohort.ignored:
-                    self.cohort.ignored.remove(device)
+                elif self._is_ignored(device):
+                    self._ignored.add(device)
                 else:
                     raise self.not_expected(device)
             except Exception as error:
@@ -98,8 +111,8 @@ class Replies:
 
     def reject(self, device: int, error: MessageError) -> None:
         """Reject a device's reply. If the device has already replied, record a stray message."""
-        if device in self.cohort.missing:
-            self.cohort.reject(device, str(error), error.code)
+        if device in self.cohort.expected:
+            self.coordinator.handle(events.Rejected(device, str(error), error.code))
         else:
             self.stray.append((device, str(error)))
 
@@ -110,6 +123,12 @@ class Replies:
             return MessageError(reason, Status.ALREADY_EXISTS, code="unexpected")
         reason = f"device {device} does not participate in round {self.plan.round}"
         return MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
+
+    def _is_ignored(self, device: int) -> bool:
+        """Return True for the first reply of a device that may not know that it does not count."""
+        if device in self._ignored or device not in self.cohort.devices:
+            return False
+        return self.cohort.status(device) in (DeviceStatus.EXCLUDED, DeviceStatus.SUSPENDED)
 
     def _apply_hooks(self, device: int, values: Buffer, indices: bytes) -> Reply:
         """Show a reply to the hooks, which remove their trailers from its index bytes."""
@@ -123,7 +142,7 @@ class Replies:
         if local.budget_s is None or steps >= local.steps:
             allowed = f"below {local.steps}" if local.budget_s else "0 without a time budget"
             raise MessageError(f"steps must be {allowed}, but is {steps}", key="steps")
-        self.cohort.steps[device] = steps
+        self.coordinator.handle(events.Shortened(device, steps))
 
     def _read_buffers(self, device: int, data: bytes) -> None:
         """Store a reply's buffers. Empty data means that they are unchanged from the plan."""
@@ -146,7 +165,7 @@ class Replies:
             return errors
 
         self.collector.add(devices, payloads)
-        self.cohort.accept(*devices)
+        self.coordinator.handle(events.Accepted(devices))
         if self.method.state.is_identified_by_reply:
             for device, value_bytes in zip(devices, values, strict=True):
                 self.checksums[device] = zlib.crc32(value_bytes)

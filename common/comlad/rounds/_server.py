@@ -16,13 +16,13 @@ import numpy as np
 
 from comlad.aggregation import Context, aggregate_buffers
 from comlad.compression import Payload
+from comlad.coordinator import Tally, TooFew
 from comlad.estimators import Vector, aggregates_messages
 from comlad.method import AggregatorInput, Method, Skipped, is_finite
 from comlad.process.memory import spooled
 from comlad.rng import RandomStream, run_generator
 from comlad.rounds._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
 from comlad.rounds._replies import Replies
-from comlad.rounds._roster import Tally, TooFew
 from comlad.rounds._states import reconstruct
 
 

@@ -1,33 +1,30 @@
-"""The simulated clock: closes rounds as the server would on the links of the [network] table.
+"""The simulated clock: drives the coordinator as the links of the [network] table would.
 
-The roster decides when a round may close. This module adds the server's deadlines, and the devices
-that are absent or that time their attacks. A process that owes a reply is sent nothing, and gets
-the open round as soon as its late reply has arrived.
+The coordinator alone decides when rounds open and close. This module produces the events that a
+server would see: replies, signs of progress, and devices that leave or return.
 """
 
-from collections.abc import Iterable, Mapping
-from itertools import chain
-from math import inf
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from comlad.coordinator import SILENCE_S, Coordinator, Process, events
 from comlad.errors import RoundError
 from comlad.method import Local
 from comlad.network import Delivery, Fleet, Timeline
-from comlad.rounds import (
-    COMPUTATION_FACTOR,
-    SHORTEST_DEADLINE_S,
-    SILENCE_S,
-    Cohort,
-    Roster,
-    byzantine_devices,
-)
+from comlad.rounds import byzantine_devices
 from comlad.runs import Participation
-from comlad.session._arrivals import ArrivalSource, Process, SimulatedProcesses
+from comlad.session._arrivals import UNRECORDED, ArrivalSource, may_proceed
+from comlad.session._processes import SimulatedProcesses
 
 # A reply that is due when the round closes must not miss it because of a rounding error.
 _MARGIN_S = 1e-9
-# A run ends if devices leave or return this often while it waits to start or close a round.
-_MAX_SUSPENSIONS = 10_000
+# The interval between signs of progress, as for a device's Working messages.
+_PROGRESS_S = 10.0
+# A run ends if devices leave or return this often while it waits to open or close one round.
+_MAX_CHANGES = 10_000
+# Simulated devices do not inflate their transfers, so all of their bytes count as progress.
+_UNLIMITED_BYTES = 2**62
 
 
 class SimulatedClock(ArrivalSource):
@@ -36,199 +33,211 @@ class SimulatedClock(ArrivalSource):
     now: float
 
     def __init__(self, fleet: Fleet, processes: Iterable[Process], local: Local) -> None:
-        self._local = local
         self.now = 0.0
         self._fleet = fleet
+        self._local = local
         self._timeline = Timeline(fleet)
-        self._processes = [*processes]
-        absences = {each: fleet.computers[each[0]].absences for each in self._processes}
-        self._absences = {process: own for process, own in absences.items() if own}
-        self._absent = set[Process]()
+        self._processes = list(processes)
+        self._has_begun = False
+        self._absent: set[Process] = set()
+        self._next_change = 0.0  # the time at which a process next leaves or returns
+        self._changes = 0  # since the current round began
+        self._held: list[Process] = []  # attackers that reply at the last moment
 
-    def begin(self, round: int, roster: Roster) -> Participation:
-        """Wait until enough devices are present, and offer the idle ones for the draw."""
-        for _ in range(_MAX_SUSPENSIONS):
-            change = self._update_absences()
-            present = [each for each in self._processes if each not in self._absent]
-            if change == inf or not self._absent or roster.can_start([*chain(*present)]):
+    def begin(self, round: int, coordinator: Coordinator) -> Participation:
+        if not self._has_begun:
+            self._connect(coordinator)
+        departed = coordinator.roster.departed(round)
+        for process in [each for each in self._processes if departed.issuperset(each)]:
+            self._processes.remove(process)
+            self._disconnect(process, coordinator)
+
+        self._changes = 0
+        self._update_absences(coordinator, round)
+        while not may_proceed(coordinator, self.now):
+            self.now = self._next_change
+            self._update_absences(coordinator, round)
+        return UNRECORDED
+
+    def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
+        coordinator = network.coordinator
+        self._start(network, sent)
+        while True:
+            if self._held and self._release_time(coordinator) <= self.now:
+                held = dict.fromkeys(self._held, self.now)
+                self._held = []
+                self._deliver(network, held)
+            if may_proceed(coordinator, self.now):
                 break
-            self.now = change
-        else:
-            reason = "too few devices are ever present at the same time; check their absences"
-            raise RoundError(f"round {round}: {reason}", code="too-few-replies")
-        # A resumed run may have different processes, or replies that no clock has timed.
-        for process in self._timeline.exchanges.keys() - {*self._processes}:
-            self._timeline.cancel(process, self.now)
-        roster.free(roster.busy.keys() - {*chain(*self._timeline.exchanges)})
-        idle = (each for each in present if each not in self._timeline.exchanges)
-        return Participation(participants=tuple(chain(*idle)))
+            self._advance(network)
 
-    def exchange(self, network: SimulatedProcesses, cohort: Cohort, roster: Roster) -> None:
-        self._network = network
-        self._cohort = cohort
-        self._roster = roster
-        self._start = self.now
-        self._half_s = inf
-        self._held = list[Process]()
-        step_seconds = self._fleet.step_seconds(cohort.round)
-        self._compute_s = [each * self._local.steps_in_budget(each) for each in step_seconds]
-        self._send(network.processes)
-        devices = roster.devices
-        seconds = devices.deadline_s or SHORTEST_DEADLINE_S
-        left = devices.repeats if devices.too_few == "repeat" and not devices.skips_rounds else 0
-        while not self._wait(seconds) and roster.shortfall(cohort) and left:
-            seconds = devices.deadline_s or SILENCE_S
-            left = left - 1
-        del self._network, self._cohort  # they hold the round's model
+        # If the round has closed without waiting for them, they send empty replies.
+        coordinator.handle(events.Replied(self._held), self.now)
+        self._held = []
 
     def local_steps(self, round: int) -> Mapping[int, int]:
-        if self._local.budget_s is None:
+        local = self._local
+        if local.budget_s is None:
             return {}
-        counts = map(self._local.steps_in_budget, self._fleet.step_seconds(round))
-        return {device: k for device, k in enumerate(counts) if k < self._local.steps}
+        counts = [local.steps_in_budget(seconds) for seconds in self._fleet.step_seconds(round)]
+        return {device: count for device, count in enumerate(counts) if count < local.steps}
 
     def state(self) -> Mapping[str, Any]:
-        return {"now": self.now, **self._timeline.state()}
+        return {"now": self.now, "absent": sorted(self._absent), **self._timeline.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]
+        self._absent = {tuple(process) for process in state["absent"]}
         self._timeline.restore(state)
 
-    def _wait(self, seconds: float) -> bool:
-        """Deliver replies until the round may close (True), or for one deadline (False)."""
-        cohort = self._cohort
-        roster = self._roster
-        change = self._update_absences()
-        deadline = self.now + seconds
-        is_extended = False
-        suspensions = 0
-        while True:
-            closes = self._start + roster.wait_seconds(cohort)
-            end = self._extended(deadline) if is_extended else deadline
-            if len(self._absent) == len(self._processes):  # the deadline is suspended
-                end = deadline = change + seconds
-                if (suspensions := suspensions + 1) > _MAX_SUSPENSIONS:
-                    reason = "no device is present for long enough to reply; check its absences"
-                    raise RoundError(f"round {cohort.round}: {reason}", code="too-few-replies")
-            if self._held:  # attackers reply at the last moment at which they count
-                closes = self._start + roster.grace.seconds
-                if min(closes, roster.devices.deadline_s or inf) == inf and not self._awaited():
-                    closes = self.now
-            until = max(self.now, min(closes, end))
-            if arrivals := self._next_arrivals(min(until + _MARGIN_S, change)):
-                self._deliver(arrivals)
-                continue
-            if change <= until + _MARGIN_S:
-                self.now = change
-                absent = self._absent
-                change = self._update_absences()
-                for process in self._absent - absent:
-                    cohort.sent.difference_update(cohort.owing.intersection(process))
-                    cohort.free(process)
-                self._send(sorted(absent - self._absent))
-                continue
-            self.now = until
-            if closes > end and not is_extended and roster.devices.deadline_s is None:
-                is_extended = True
-            elif self._held:
-                held = self._held
-                self._held = []
-                self._deliver(dict.fromkeys(held, self.now))
-            else:
-                return closes <= end
+    def _connect(self, coordinator: Coordinator) -> None:
+        """Connect the processes. Simulated time begins once all of them have joined."""
+        self._has_begun = True
+        # A resumed run may have different processes, or exchanges that no clock has timed.
+        known = set(self._processes)
+        self._absent &= known
+        for process in {*coordinator.owed, *self._timeline.exchanges}:
+            is_timed = process in self._timeline.exchanges or process in self._absent
+            if process not in known or process not in coordinator.owed or not is_timed:
+                self._disconnect(process, coordinator)
 
-    def _send(self, processes: Iterable[Process]) -> None:
-        """Send the open round to the idle participants among these processes."""
-        cohort = self._cohort
-        timeline = self._timeline
-        fleet = self._fleet
-        idle = [
-            each
-            for each in processes
-            if each not in timeline.exchanges and each not in self._absent
-            if cohort.sent.isdisjoint(each) and cohort.earlier_rounds.keys().isdisjoint(each)
-        ]
-        if not idle:
+        present = [process for process in self._processes if process not in self._absent]
+        coordinator.handle(events.Ready(present, resumes="reply"), self.now)
+        may_proceed(coordinator, self.now)
+
+    def _disconnect(self, process: Process, coordinator: Coordinator) -> None:
+        self._timeline.cancel(process, self.now)
+        coordinator.handle(events.Dismissed(process), self.now)
+
+    def _advance(self, network: SimulatedProcesses) -> None:
+        """Move on to the next moment at which something happens, and pass on its events."""
+        coordinator = network.coordinator
+        round = network.opened.plan.round
+        interval_s = min(_PROGRESS_S, coordinator.devices.deadline_s or math.inf)
+        next_progress = (math.floor((self.now + _MARGIN_S) / interval_s) + 1) * interval_s
+        until = min(coordinator.next_wakeup(), self._release_time(coordinator), next_progress)
+        if not coordinator.connected and not coordinator.awaited:
+            until = math.inf  # only a returning process can end the pause
+
+        arrivals = self._next_arrivals(network, min(until + _MARGIN_S, self._next_change))
+        if arrivals:
+            self._deliver(network, arrivals)
+        elif self._next_change <= until + _MARGIN_S:
+            self.now = self._next_change
+            self._start(network, network.send(self._update_absences(coordinator, round)))
+        else:
+            self.now = max(self.now, until)
+            if until == next_progress:
+                self._report_progress(coordinator)
+
+    def _start(self, network: SimulatedProcesses, processes: Sequence[Process]) -> None:
+        """Put the exchanges of processes that were just sent the open round on the timeline."""
+        if not processes:
             return
-        self._network.send(chain(*idle), self.now)
+        fleet = self._fleet
+        coordinator = network.coordinator
+        round = network.opened.plan.round
+        step_seconds = fleet.step_seconds(round)
         timing = fleet.network.attackers
-        attackers = frozenset[int]()
-        first = list[Process]()
+        attackers: frozenset[int] = frozenset()
         if timing in ("first", "last"):
-            attackers = byzantine_devices(self._roster.devices, fleet.seed, cohort.round)
-        for process in (each for each in idle if not cohort.sent.isdisjoint(each)):
-            if attackers.issuperset(process):
-                (first if timing == "first" else self._held).append(process)
-                continue
-            down, up = self._network.message_bytes(process)
-            seconds = max(self._compute_s[i] for i in process if i in cohort.sent)
-            timeline.start(process, Delivery(self.now, seconds, up), down)
-        if first:
-            self._deliver(dict.fromkeys(first, self.now))
+            attackers = byzantine_devices(coordinator.devices, fleet.seed, round)
 
-    def _next_arrivals(self, until: float) -> dict[Process, float]:
-        """The times of the next replies, as many as arrive before the server could react."""
-        cohort = self._cohort
-        grace = self._roster.grace
-        arrivals = dict[Process, float]()
-        awaited = cohort.owing & cohort.sent & cohort.missing
-        is_known = grace.seconds < inf or self._roster.devices.grace_factor is None
-        exchanges = dict(self._timeline.exchanges)
+        first: list[Process] = []
+        for process in processes:
+            if attackers.issuperset(process):
+                waiting = first if timing == "first" else self._held
+                waiting.append(process)
+                continue
+            seconds = [step_seconds[device] for device in coordinator.owed[process].devices]
+            compute_s = max(each * self._local.steps_in_budget(each) for each in seconds)
+            down_bytes, up_bytes = network.message_bytes(process)
+            self._timeline.start(process, Delivery(self.now, compute_s, up_bytes), down_bytes)
+        if first:
+            self._deliver(network, dict.fromkeys(first, self.now))
+
+    def _release_time(self, coordinator: Coordinator) -> float:
+        """The time at which the held attackers reply: the last at which they are sure to count."""
+        cohort = coordinator.cohort
+        if not self._held or cohort is None:
+            return math.inf
+        others_are_busy = any(not cohort.sent.isdisjoint(each) for each in self._timeline.exchanges)
+        if coordinator.fixed_end == math.inf and not others_are_busy:
+            return self.now
+        sent_at = min(coordinator.owed[process].sent_at for process in self._held)
+        return min(coordinator.fixed_end, sent_at + SILENCE_S)
+
+    def _next_arrivals(self, network: SimulatedProcesses, until: float) -> dict[Process, float]:
+        """The times of the next replies, as many as arrive before the coordinator could react.
+
+        Delivering replies together is much faster than delivering them one by one.
+        """
+        coordinator = network.coordinator
+        devices = coordinator.devices
+        cohort = network.opened.cohort
+        deliveries = dict(self._timeline.exchanges)
+        awaited = set(coordinator.awaited & cohort.sent)
+        is_before_end = self.now < coordinator.fixed_end
+        is_grace_known = devices.grace_factor is None or coordinator.grace_is_known
+
+        arrivals: dict[Process, float] = {}
         while True:
             time, processes = self._timeline.next_replies(until)
-            arrivals |= dict.fromkeys(processes, time)
+            arrivals.update(dict.fromkeys(processes, time))
             awaited.difference_update(*processes)
-            until = min(until, self._start + grace.seconds)
-            expired = [*filter(cohort.owing.isdisjoint, processes)]
-            for process in expired:
-                self._network.count_expired(process, exchanges[process].reply_bytes)
-            if expired or not (processes and awaited and is_known):
+            exchanges = [coordinator.owed[process] for process in processes]
+            for exchange in exchanges:
+                if exchange.is_expired:
+                    process = exchange.process
+                    network.count_expired(process, deliveries[process].reply_bytes)
+
+            are_current = all(exchange.round == cohort.round for exchange in exchanges)
+            awaits_many = len(awaited) > max(devices.tolerated_per_round, 1)
+            if not (processes and are_current and awaits_many and is_before_end and is_grace_known):
                 return arrivals
 
-    def _deliver(self, arrivals: Mapping[Process, float]) -> None:
-        cohort = self._cohort
+    def _deliver(self, network: SimulatedProcesses, arrivals: Mapping[Process, float]) -> None:
         self.now = max(self.now, *arrivals.values())
-        count = len(cohort.arrived)
-        self._network.deliver([*chain(*arrivals)], self.now)
-        for process, time in arrivals.items():
-            self._roster.grace.replied(process, time)  # each has its own reply time
-            if 2 * (count := count + len(process)) >= len(cohort.sent):
-                self._half_s = min(self._half_s, time - self._start)
-        self._send(arrivals)
+        self._start(network, network.deliver(arrivals))
 
-    def _update_absences(self) -> float:
-        """Disconnect the processes that are absent now, and return the time of the next change."""
-        self._absent = set()
-        change = inf
-        for process, absences in self._absences.items():
-            leaves, returns = min(each.next(self.now) for each in absences)
-            if is_absent := leaves <= self.now + _MARGIN_S:
+    def _report_progress(self, coordinator: Coordinator) -> None:
+        """Send the signs of life that a server would see from the busy processes."""
+        transfers = {}
+        for process, activity in self._timeline.activities(self.now).items():
+            if activity.remaining_bytes == math.inf:  # its link has failed for good
+                self._timeline.cancel(process, self.now)
+                coordinator.handle(events.Left(process), self.now)
+                continue
+            total_bytes = _UNLIMITED_BYTES - round(activity.remaining_bytes)  # only growth counts
+            transfers[process] = events.Transfer(total_bytes, _UNLIMITED_BYTES)
+            if activity.is_computing:
+                coordinator.handle(events.Working(process), self.now)
+        coordinator.handle(events.Measured(transfers), self.now)
+
+    def _update_absences(self, coordinator: Coordinator, round: int) -> list[events.Action]:
+        """Let processes leave or return if that is due, and return the resulting actions."""
+        self._changes += 1
+        if self.now == math.inf or self._changes > _MAX_CHANGES:
+            reason = "too few devices are ever present for long enough; check their absences"
+            raise RoundError(f"round {round}: {reason}", code="too-few-replies")
+
+        actions: list[events.Action] = []
+        self._next_change = math.inf
+        for process in self._processes:
+            absences = self._fleet.computers[process[0]].absences
+            if not absences:
+                continue
+            leaves_at, returns_at = min(absence.next(self.now) for absence in absences)
+            is_absent = leaves_at <= self.now + _MARGIN_S
+            self._next_change = min(self._next_change, returns_at if is_absent else leaves_at)
+
+            if is_absent and process not in self._absent:
                 self._absent.add(process)
                 self._timeline.cancel(process, self.now)
-            change = min(change, returns if is_absent else leaves)
-        return change
-
-    def _awaited(self) -> list[Process]:
-        """The busy processes for which the round waits; all of them if it has too few replies."""
-        busy = [*self._timeline.exchanges]
-        if self._roster.shortfall(self._cohort) and not self._held:
-            return busy
-        return [each for each in busy if not self._cohort.sent.isdisjoint(each)]
-
-    def _extended(self, deadline: float) -> float:
-        """The default deadline, which waits for as long as an awaited process makes progress."""
-        for process in self._awaited():
-            exchange = self._timeline.exchanges[process]
-            link = self._timeline.links[process[0]]
-            since = max(exchange.sent_at, self._start)
-            silences = [
-                start + SILENCE_S
-                for fails, returns in (each.next(since) for each in link.up.outages)
-                if returns - (start := max(fails, since)) >= SILENCE_S
-            ]
-            if exchange.compute_s > (most := COMPUTATION_FACTOR * self._half_s + SILENCE_S):
-                silences.append(since + most)
-            if not silences:
-                return inf
-            deadline = max(deadline, min(silences))
-        return deadline
+                self._held = [each for each in self._held if each != process]
+                coordinator.handle(events.Left(process), self.now)
+            elif not is_absent and process in self._absent:
+                self._absent.remove(process)
+                coordinator.handle(events.Joined(process), self.now)
+                actions += coordinator.handle(events.Ready([process]), self.now)
+        return actions

@@ -1,5 +1,6 @@
 """A round as a session sees it: while it waits for replies, and once it has closed."""
 
+from collections.abc import Mapping, Set
 from typing import NamedTuple
 
 from comlad.rounds import Outcome, Replies, ServerState
@@ -23,17 +24,10 @@ class OpenRound:
         self.reply_seconds: dict[tuple[int, ...], float] = {}  # since the broadcast, by stream
         self.attack_sees_cache = False  # as in `Participation`
         self.reports: dict[int, SiteReport] = {}
+        self.samples: Mapping[int, int] = {}  # the claims to record, as in `Participation`
+        self.held_out: Mapping[int, int] = {}
         self.byte_count = ByteCount(replies.method.device_count)
         self.inbox = Inbox(replies, self.byte_count)
-
-    def replay(self, recorded: Participation) -> None:
-        """Apply the exclusions, rejections, arrivals and reports of a recorded round."""
-        for device in recorded.excluded:
-            self.cohort.exclude(device, recorded.rejected.get(device, ""))
-        for device in recorded.rejected.keys() & self.cohort.missing:
-            self.cohort.reject(device, recorded.rejected[device])
-        self.cohort.arrived.update(recorded.arrived)
-        self.reports.update(recorded.reports)
 
 
 class ClosedRound(NamedTuple):
@@ -42,6 +36,8 @@ class ClosedRound(NamedTuple):
     opened: OpenRound
     state: ServerState  # after the round
     outcome: Outcome
+    samples: Mapping[int, int]  # the counts that are known after the round
+    absent: list[int]  # the devices that were not connected when the round closed
     pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
     sites: SiteEvaluation | None = None  # the reports on the model that the round started from
 
@@ -49,8 +45,8 @@ class ClosedRound(NamedTuple):
         """The outcome for each device, without the fields of hooks."""
         cohort = self.opened.cohort
         max_staleness = self.opened.plan.max_staleness
-        arrived: set[int] = set()
-        sent: set[int] = set()
+        arrived: Set[int] = set()
+        sent: Set[int] = set()
         if max_staleness:
             # A hostile device may reply to the open round without having been sent it.
             arrived = cohort.arrived | cohort.accepted
@@ -62,8 +58,8 @@ class ClosedRound(NamedTuple):
             rejected=dict(cohort.rejected),
             recovered=frozenset(cohort.recovered),
             participants=cohort.participants,
-            samples=cohort.samples,
-            held_out=cohort.held_out,
+            samples=self.opened.samples,
+            held_out=self.opened.held_out,
             excluded=frozenset(cohort.excluded),
             steps=cohort.steps,
             max_staleness=max_staleness,

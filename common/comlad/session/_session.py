@@ -8,7 +8,7 @@ closed = session.close_round(opened)    # updates the model; the next round may 
 record = session.record(closed)         # evaluates the model if that is due
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from comlad.coordinator import CacheView, Coordinator
 from comlad.errors import RoundError
 from comlad.estimators import Vector
 from comlad.method import Method
@@ -24,10 +25,9 @@ from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
     HookState,
+    Plans,
     Replies,
-    Roster,
     RoundHook,
-    RoundPlan,
     ServerState,
     close_round,
     plan_round,
@@ -88,11 +88,13 @@ class Job(Protocol):
     def initial_buffers(self) -> Vector:
         """The buffers of x_0, shape (B,)."""
 
-    def roster(self) -> Roster:
-        """Create the roster, which decides who participates in each round."""
+    def coordinator(
+        self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
+    ) -> Coordinator:
+        """Create the coordinator. A resumed run passes the values of its checkpoint."""
 
     def hooks(
-        self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
+        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
     ) -> Sequence[RoundHook]:
         """Create the hooks, from their saved states if the run is resumed."""
 
@@ -112,6 +114,7 @@ class _Recorded(NamedTuple):
 
     state: ServerState
     samples: Mapping[int, int]
+    absent: Collection[int]
     hooks: Mapping[str, HookState]
     selection: Selection
 
@@ -127,33 +130,36 @@ class Session:
         self.failure: RoundError | None = None  # the reason why the run ended early
         self._job = job
         self.method = job.method
-        self.roster = job.roster()
 
         if snapshot is None:
+            self.coordinator = job.coordinator()
             model = job.initial_model()
             self.totals = Totals(self.method.device_count)
             sent = self.method.downlink.start(model, saved={})
             self.state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
-            self.hooks = job.hooks(self.roster, self.state, {})
+            self.hooks = job.hooks(self.coordinator, self.state, {})
             self.replace_job(job)
         else:
             self.state = snapshot.server_state(self.method)
             self.totals = snapshot.totals()
-            self.roster.samples = snapshot.samples()
+            self.coordinator = job.coordinator(snapshot.samples(), snapshot.absent())
             saved = snapshot.hook_states()
-            self.roster.last_excluded = self.totals.excluded
-            self.hooks = job.hooks(self.roster, self.state, saved)
+            self.hooks = job.hooks(self.coordinator, self.state, saved)
             self._initial: Metrics = snapshot.summary["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
 
         self.is_resumable = True  # false once the model has diverged
         # An evaluation may delay the addition of a record to the totals, so these two can differ.
-        self._latest = self._capture(self.state)  # after the last round that has a record
+        absent = () if snapshot is None else snapshot.absent()
+        samples = self.coordinator.roster.samples
+        self._latest = self._capture(self.state, samples, absent)  # after the last new record
         self._recorded = self._latest  # after the last round in the totals
         self._evaluated: ServerState | None = None  # the model whose metrics are pending
         # The plan from which the next broadcast may be a delta.
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
-        self.plans: Mapping[int, RoundPlan] = {}  # the plans that busy devices were sent, by round
+        self.plans: Plans = {}  # the plans that busy devices were sent
+        self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
+        self._check_skipped_rounds()
 
     @property
     def rounds(self) -> int:
@@ -185,26 +191,28 @@ class Session:
         self._initial = job.evaluate(self.state.model, buffers=self.state.buffers)
         self._job = job
         self._selection = Selection(job.evaluation).after_server(self.state, self._initial)
-        self._latest = self._capture(self.state)
+        self._latest = self._capture(self.state, self.coordinator.roster.samples)
         self._recorded = self._latest
 
-    def open_round(self, connected: _Ids | None = None) -> OpenRound:
-        """Plan the next round, drawing its participants from the connected devices."""
-        cohort = self.roster.open(self.state.round, connected, self.state.cache)
-        cohort.plans = self.plans
+    def open_round(self, candidates: _Ids | None = None) -> OpenRound:
+        """Open and plan the next round. A replay passes the recorded participants."""
+        cache = self.state.cache
+        cached_rounds = {device: update.round for device, update in cache.updates.items()}
+        view = CacheView(cached_rounds, cache.rejected)
+        cohort = self.coordinator.open(self.state.round, view, candidates)
         plan = plan_round(
             self.method,
             self.state,
             participants=cohort.participants,
-            max_staleness=self.roster.devices.max_staleness,
+            max_staleness=self.coordinator.devices.max_staleness,
         )
         for hook in self.hooks:
-            plan = hook.opened(plan, self.state, cohort)
+            plan = hook.opened(plan, self.state, cohort, self.plans)
 
         broadcast = Broadcast(plan, self.method.downlink.settings, self.delta_base)
         self.delta_base = broadcast.as_base
         is_measured = self._job.evaluation.measures_replies(plan.round + 1, self._job.rounds)
-        replies = Replies(self.method, plan, cohort, hooks=self.hooks)
+        replies = Replies(self.method, plan, self.coordinator, self.hooks, earlier_plans=self.plans)
         return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
@@ -213,7 +221,8 @@ class Session:
         needs_distances = [hook.closing() for hook in self.hooks]
         measure = opened.is_measured or any(needs_distances)
         before = self.state
-        tally = self.roster.close(opened.cohort)
+        tally = self.coordinator.close()
+        self.last_excluded = opened.cohort.excluded
         stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
 
         self.state = stepped
@@ -225,13 +234,20 @@ class Session:
         for hook in self.hooks:
             hook.closed(stepped, outcome.distances)
 
-        self.plans = {round: opened.replies.plans[round] for round in self.roster.busy.values()}
+        pending = self.coordinator.pending
+        self.plans = {round: opened.replies.plans[round] for round in pending.values()}
         sites = None
         if opened.reports:
             sites = self._round_evaluation(opened)
             self._selection = self._selection.after_sites(opened.plan, sites)
         return ClosedRound(
-            opened, self.state, outcome, pending=frozenset(self.roster.busy), sites=sites
+            opened,
+            self.state,
+            outcome,
+            samples=self.coordinator.roster.samples,
+            absent=self.coordinator.absent(),
+            pending=frozenset(pending),
+            sites=sites,
         )
 
     def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
@@ -239,7 +255,7 @@ class Session:
 
         `missing` are the devices whose reports may be absent because they are late.
         """
-        devices = self.roster.devices
+        devices = self.coordinator.devices
         state = self.recorded_state
         sites = self._site_evaluation(
             state.round, reports, asked=range(devices.count), missing=missing, f=devices.tolerated
@@ -257,20 +273,20 @@ class Session:
             opened.reports,
             asked=participants.difference(cohort.earlier_rounds),
             missing=cohort.missing,
-            f=self.roster.devices.tolerated_per_round,
+            f=self.coordinator.devices.tolerated_per_round,
         )
 
     def _site_evaluation(
         self, round: int, reports: Mapping[int, SiteReport], *, asked: _Ids, missing: _Ids, f: int
     ) -> SiteEvaluation:
         """Select the reports on x_t of the devices that were asked and are not excluded."""
-        eligible = set(asked).difference(self.roster.last_excluded)
+        eligible = set(asked).difference(self.last_excluded)
         metrics = {
             device: report.metrics
             for device, report in reports.items()
             if report.round == round and device in eligible
         }
-        stragglers = missing if self.roster.devices.missing == "slow" else ()
+        stragglers = missing if self.coordinator.devices.missing == "slow" else ()
         expected = frozenset(asked).difference(stragglers)
         return SiteEvaluation(metrics, expected, f)
 
@@ -317,7 +333,7 @@ class Session:
         # This covers a model that the devices' reports selected. `add` repeats it for the server's
         # evaluations that are still pending.
         self._selection = self._selection.after_rollback(participation.rollback)
-        self._latest = self._capture(state)
+        self._latest = self._capture(state, closed.samples, closed.absent)
 
         aggregated = {} if outcome.skipped else state.cache.updates
         staleness = {device: cohort.round - update.round for device, update in aggregated.items()}
@@ -377,17 +393,30 @@ class Session:
             assert evaluated is not None
             self.state = evaluated
             self.is_resumable = False
-            self._recorded = self._capture(self.state)
+            self._recorded = self._capture(self.state, self._latest.samples)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
-        elif self._stops_early and self.state.round == record.round + 1:
+        self._check_skipped_rounds()
+        if self.failure is None and self._stops_early and self.state.round == record.round + 1:
             return replace(record, stops_early=True)
         return record
 
+    def _check_skipped_rounds(self) -> None:
+        """Fail a run that is over if too many of its rounds left the model unchanged."""
+        totals = self.totals
+        limit = self.coordinator.devices.max_skipped
+        is_complete = self.failure is None and self.is_over and totals.rounds == self.state.round
+        if is_complete and totals.skipped > limit * totals.rounds:
+            fix = "fix the cause and resume with more rounds, or raise [devices] max_skipped"
+            reason = f"{_describe_skipped(totals)}; {fix} from {limit:g}"
+            self.failure = RoundError(reason, code="too-few-replies")
+
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
-        summary = {"initial": self._initial, "totals": self.totals.to_json()}
+        summary: dict[str, Any] = {"initial": self._initial, "totals": self.totals.to_json()}
         recorded = self._recorded
+        if recorded.absent:
+            summary["absent"] = list(recorded.absent)
         hooks = dict(recorded.hooks)
         if recorded.selection.best is not None:
             hooks["selection"] = recorded.selection.state()
@@ -425,6 +454,8 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
+        if totals.skipped and self.failure is None:
+            summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
         monitored = self._job.evaluation.monitored
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
@@ -435,11 +466,20 @@ class Session:
             summary["warnings"] = [*summary.get("warnings", ()), warning]
         return summary
 
-    def _capture(self, state: ServerState) -> _Recorded:
+    def _capture(
+        self, state: ServerState, samples: Mapping[int, int], absent: _Ids = ()
+    ) -> _Recorded:
         hooks = {hook.name: hook.state() for hook in self.hooks}
         return _Recorded(
-            state=state, samples=self.roster.samples, hooks=hooks, selection=self._selection
+            state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
         )
+
+
+def _describe_skipped(totals: Totals) -> str:
+    return (
+        f"{totals.skipped} of {totals.rounds} rounds were skipped and left the model unchanged "
+        '(see "skipped" in rounds.jsonl)'
+    )
 
 
 def _no_best_model_warning(monitored: str, totals: Totals) -> str:

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 
 from comlad.audit import CommittedStates
 from comlad.compression import Payload
+from comlad.coordinator import Cohort, Coordinator, events
 from comlad.rounds import (
     NO_STATE,
     Assignment,
-    Cohort,
     DeviceGroup,
     DeviceState,
     DeviceStates,
@@ -36,6 +36,7 @@ class SimulatedDevices:
     """Runs all N devices; see `Simulation` for `observe`, and `ArrivalSource` for `local_steps`."""
 
     group: DeviceGroup
+    coordinator: Coordinator
     attackers: frozenset[int]  # the devices that are Byzantine in every round
     states: DeviceStates  # after the last accepted replies
     committed: CommittedStates | None  # None unless audits need the private states
@@ -51,6 +52,7 @@ class SimulatedDevices:
         # The attackers that were separate processes in a replayed run.
         self.remote: frozenset[int] = frozenset()
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
+        self.declined: set[int] = set()  # the scripts that skipped their latest round
         self.metrics: dict[int, Mapping[str, float]] = {}  # to report with these replies
         self._after: dict[int, DeviceState] = {}  # the states if these replies are accepted
         self._simulated: dict[int, DeviceStates] = {}  # by attacker; see `_compute_remote`
@@ -140,7 +142,7 @@ class SimulatedDevices:
                 server_copy = opened.estimator_states.get(device, {})
                 recovered = estimator.recover(server_copy, plan.model)
                 states[device] = state._replace(estimator=recovered)
-                opened.cohort.recovered.add(device)
+                self.coordinator.handle(events.Recovered(device))
         self.states = states
 
     def _advance_remote_attacks(self, busy: Collection[int]) -> None:
@@ -182,7 +184,8 @@ class SimulatedDevices:
                 self.metrics[device] = local.evaluator.round_metrics(
                     device, plan.round, plan.model, plan.buffers
                 )
-        self._opened.cohort.declined |= local.declined(group.devices)
+        self.declined.difference_update(group.devices)
+        self.declined.update(local.declined(group.devices))
 
         if self.committed is not None:
             payloads = self.committed(group.devices, payloads, before, after)

@@ -8,12 +8,14 @@ from dataclasses import replace
 from itertools import chain
 
 from comlad.audit import Auditor, CommittedStates
-from comlad.errors import RoundError
-from comlad.rounds import process_groups
+from comlad.coordinator import Process, events
+from comlad.method import SentModel
+from comlad.rounds import RoundPlan, process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
-from comlad.session._arrivals import ArrivalSource, Process, RecordedArrivals, SimulatedProcesses
+from comlad.session._arrivals import ArrivalSource, RecordedArrivals
 from comlad.session._clock import SimulatedClock
-from comlad.session._rounds import ClosedRound
+from comlad.session._processes import SimulatedProcesses
+from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._session import Job, Session
 from comlad.session._simulated_devices import Observer, SimulatedDevices
 from comlad.session._snapshot import Snapshot
@@ -53,72 +55,71 @@ class Simulation:
         snapshot: Snapshot | None = None,
         observe: Observer = lambda *_: None,
     ) -> None:
-        self.session = session = Session(job, snapshot)
-        roster = session.roster
-        seed = job.method.seed
+        self.session = Session(job, snapshot)
         self._samples = job.samples
-        honest, byzantine = process_groups(roster.devices, seed, per_process)
-        if (fleet := job.fleet) is not None:
+        coordinator = self.session.coordinator
+        honest, byzantine = process_groups(coordinator.devices, job.method.seed, per_process)
+        fleet = job.fleet
+        if fleet is not None:
             honest = fleet.network.split(honest)
             byzantine = fleet.network.split(byzantine)
-        self._processes = processes = [*honest, *byzantine]
-        self._process_of = {device: process for process in processes for device in process}
+        self._processes = [*honest, *byzantine]
+        self._process_of = {device: process for process in self._processes for device in process}
+
         if participation is not None:
             arrivals = RecordedArrivals(participation)
         elif arrivals is None and fleet is not None:
-            arrivals = SimulatedClock(fleet, processes, job.method.local.settings)
+            arrivals = SimulatedClock(fleet, self._processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
-        self.auditor = next((hook for hook in session.hooks if isinstance(hook, Auditor)), None)
+
+        hooks = self.session.hooks
+        self.auditor = next((hook for hook in hooks if isinstance(hook, Auditor)), None)
         commits = self.auditor is not None and self.auditor.has_commitments
-        committed = CommittedStates(job.method.estimator) if commits else None
-        attackers = frozenset(() if roster.devices.redraw else chain(*byzantine))
-        states = {} if snapshot is None else snapshot.device_states()
         self._devices = SimulatedDevices(
-            job.device_group(), attackers, states, committed, observe, self.arrivals.local_steps
+            group=job.device_group(),
+            coordinator=coordinator,
+            attackers=frozenset(() if coordinator.devices.redraw else chain(*byzantine)),
+            states={} if snapshot is None else snapshot.device_states(),
+            committed=CommittedStates(job.method.estimator) if commits else None,
+            observe=observe,
+            local_steps=self.arrivals.local_steps,
         )
-        model = _known_model(job, session)
-        self._models: dict[Process, int | None] = dict.fromkeys(processes, model)
+        known_model = _known_model(job, self.session)
+        self._models: dict[Process, int | None] = dict.fromkeys(self._processes, known_model)
+
         if snapshot is not None:
-            session.plans = plans = snapshot.busy_plans(job.method, session.state)
-            roster.busy = {i: t for t, plan in plans.items() for i in plan.participants or ()}
-            if clock := snapshot.summary.get("clock"):
-                self.arrivals.restore(clock["arrivals"])
-                roster.grace.restore(clock["grace"])
-                self._models |= {tuple(ids): id for ids, id in clock.get("models", ())}
+            self._restore_transit(snapshot)
         self.recorded: int | None  # the number of recorded rounds; None while one is being recorded
         self._mark_recorded()
 
     def run_round(self) -> ClosedRound:
         """Run the next round; raises RoundError if too few replies are accepted."""
         session = self.session
+        coordinator = session.coordinator
         source = self.arrivals
-        roster = self.session.roster
         round = session.state.round
-        recorded = source.begin(round, roster)
-        self._disconnect(roster.departed(round))
+        recorded = source.begin(round, coordinator)
+        self._disconnect(coordinator.roster.departed(round))
+
         opened = session.open_round(recorded.participants)
-        opened.replay(recorded)
         opened.attack_sees_cache = recorded.attack_sees_cache
         if not source.is_replay:
             opened.attack_sees_cache = bool(opened.plan.max_staleness and self._devices.omniscient)
-        opened.cohort.samples = self._samples
+        actions = source.broadcast(opened, coordinator)
+        self._claim_samples(opened, recorded)
         self._devices.open(opened, recorded)
-        processes = self._processes
-        models = self._models
-        network = SimulatedProcesses(
-            opened, roster, self._devices, processes, models, source.is_replay
-        )
-        source.exchange(network, opened.cohort, roster)
-        network.finish()
-        # Devices that never joined have claimed nothing. A script's rejected reply is not computed
-        # again, but its count still affects the cap.
-        if roster.weigh and recorded.samples:
-            accepted = {i: self._samples[i] for i in opened.cohort.accepted & self._samples.keys()}
-            opened.cohort.samples = {**accepted, **recorded.samples}
 
-        may_close = source.is_replay or roster.may_skip(opened.cohort)
-        if not may_close and (too_few := roster.shortfall(opened.cohort)):
-            raise RoundError(f"round {round}: {too_few.reason}", code=too_few.code)
+        network = SimulatedProcesses(
+            opened=opened,
+            coordinator=coordinator,
+            devices=self._devices,
+            processes=self._processes,
+            models=self._models,
+            is_replay=source.is_replay,
+        )
+        source.exchange(network, network.send(actions))
+        network.finish()
+
         if self.auditor is not None:
             self.auditor.forced = recorded.audit.audited if recorded.audit else None
         closed = session.close_round(opened)
@@ -150,6 +151,19 @@ class Simulation:
         assert self.recorded is not None
         return self.session.snapshot(self._recorded_states).with_transit(*self._recorded_transit)
 
+    def _claim_samples(self, opened: OpenRound, recorded: Participation) -> None:
+        """State the devices' sample counts.
+
+        A replay uses the recorded counts. Devices that never joined have claimed nothing, and the
+        count in a script's rejected reply still affects the cap.
+        """
+        samples = self._samples
+        if recorded.samples:
+            accepted = recorded.accepted(self.session.method.device_count) & samples.keys()
+            samples = {**{device: samples[device] for device in accepted}, **recorded.samples}
+        opened.samples = samples
+        self.session.coordinator.handle(events.Claimed(samples))
+
     def _audit(self, auditor: Auditor, byte_count: ByteCount, recorded: Participation) -> None:
         """Complete the audits of a round before it is recorded, and count their bytes."""
         audit = auditor.audit
@@ -174,17 +188,33 @@ class Simulation:
             audit.record = replace(recorded.audit, model_sha256=model, replies_sha256=replies)
 
     def _mark_recorded(self) -> None:
+        """Keep the state that `snapshot` needs, because the next round may be interrupted."""
         session = self.session
+        coordinator = session.coordinator
         self._recorded_states = self._devices.states
+        arrivals = self.arrivals.state()
         clock: dict[str, object] = {}
-        if arrivals := self.arrivals.state():
-            grace = session.roster.grace.state()
-            models = [*self._models.items()]
-            clock = {"arrivals": arrivals, "grace": grace, "models": models}
-        # With a clock, the sizes of the downloads affect the arrivals, and thus the model.
-        bases = (session.state.sent, session.delta_base) if clock else (None, None)
-        self._recorded_transit = session.roster.busy, session.plans, clock, bases
+        if arrivals or coordinator.pending:
+            clock = {"arrivals": arrivals, "coordinator": coordinator.state()}
+
+        bases: tuple[SentModel | None, RoundPlan | None] = None, None
+        if arrivals:  # the sizes of the downloads affect the arrivals, and thus the model
+            clock["models"] = list(self._models.items())
+            bases = session.state.sent, session.delta_base
+        self._recorded_transit = dict(coordinator.pending), session.plans, clock, bases
         self.recorded = session.state.round
+
+    def _restore_transit(self, snapshot: Snapshot) -> None:
+        """Continue the exchanges that were in progress when a simulation was saved."""
+        session = self.session
+        clock = snapshot.summary.get("clock")
+        if not clock:
+            return
+        session.plans = snapshot.busy_plans(session.method, session.state)
+        session.coordinator.restore(clock["coordinator"])
+        if clock["arrivals"]:
+            self.arrivals.restore(clock["arrivals"])
+            self._models.update({tuple(process): model for process, model in clock["models"]})
 
     def _disconnect(self, departed: set[int]) -> None:
         """End the processes whose devices are all banned, and stop their attacks."""
@@ -205,5 +235,5 @@ def _known_model(job: Job, session: Session) -> int | None:
         return None
     if not session.state.round:
         return sent.id if job.shares_initial_model else None
-    has_all = session.roster.devices.per_round is None
+    has_all = session.coordinator.devices.per_round is None
     return sent.updates[-1].base if sent.updates and has_all else None

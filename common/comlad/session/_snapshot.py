@@ -194,6 +194,10 @@ class Snapshot:
             )
         return plans
 
+    def absent(self) -> set[int]:
+        """The devices that were not connected when the last round closed."""
+        return set(self.summary.get("absent", ()))
+
     def samples(self) -> dict[int, int]:
         """The sample count of each device by id; empty if replies are not weighted."""
         return dict(self.arrays["samples"].tolist())

@@ -22,12 +22,12 @@ from comlad.config import (
     source_digests,
     without_directories,
 )
+from comlad.coordinator import Devices
 from comlad.datasets import source_files
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import Experiment, read_start, write_experiment
 from comlad.files import write_file
 from comlad.problems import Pretrained
-from comlad.rounds import Devices
 from comlad.runs import (
     Bytes,
     Metrics,

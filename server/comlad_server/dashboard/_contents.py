@@ -12,8 +12,9 @@ from string import Template
 from typing import Any
 
 from comlad.config import read_fields
+from comlad.coordinator import Devices
 from comlad.files import write_file
-from comlad.rounds import Devices, byzantine_devices
+from comlad.rounds import byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
 _MEAN_ROUNDS = 10  # the number of rounds over which the measures of replies are averaged

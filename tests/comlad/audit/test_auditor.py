@@ -6,15 +6,16 @@ from typing import Any
 
 import numpy as np
 import pytest
+from comlad.rounds._roster import Tally
 from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import Auditor, RoundAudit
+from comlad.coordinator import Cohort
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
-from comlad.rounds import Cohort, Roster
-from comlad.rounds._roster import Tally
+from comlad.rounds import Roster
 from comlad.runs import Finding, Participation, RoundRecord
 from comlad.session import Simulation
 

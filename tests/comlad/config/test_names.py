@@ -12,12 +12,12 @@ from expected_errors import raises
 import comlad.config
 from comlad.audit import Audit
 from comlad.config import read_toml, unknown, with_assignments
+from comlad.coordinator import Devices
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.method import Downlink, Local, Sampling
 from comlad.network import Network
 from comlad.network._table import _ServerKeys
 from comlad.privacy import Privacy
-from comlad.rounds import Devices
 from comlad.runs import Evaluation
 from comlad.steps import Optimizer
 from comlad_lab.listing import REGISTRIES

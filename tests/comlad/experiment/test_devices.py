@@ -6,11 +6,11 @@ import pytest
 from expected_errors import raises
 from samples import small
 
+from comlad.coordinator import Devices, draw_participants
 from comlad.errors import ConfigError
 from comlad.method import Sampling
 from comlad.problems import Data, Objective
-from comlad.rounds import Devices, byzantine_devices, process_groups
-from comlad.rounds._devices import draw_participants
+from comlad.rounds import byzantine_devices, process_groups
 
 
 class TestDevices:

@@ -24,6 +24,7 @@ from comlad.compression import (
 )
 from comlad.compression._chain import Chain
 from comlad.compression._float_types import Natural
+from comlad.coordinator import Devices
 from comlad.estimators import ByzVrMarina, Ef14, Plain
 from comlad.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
 from comlad.estimators._unbiased import ByzDashaPage, Diana
@@ -36,7 +37,6 @@ from comlad.experiment import (
 )
 from comlad.method import Downlink, Local, Sampling
 from comlad.problems import LinearRegression, SoftmaxRegression
-from comlad.rounds import Devices
 from comlad.steps import Adam, Sgd
 
 FILE = """

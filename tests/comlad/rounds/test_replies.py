@@ -22,9 +22,10 @@ from samples import (
 )
 
 from comlad.compression import COMPRESSORS, Buffer, Payload
+from comlad.coordinator import Cohort
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
-from comlad.rounds import Cohort, LastAccepted, Replies, RoundHook, ServerState, plan_round
+from comlad.rounds import LastAccepted, Replies, RoundHook, ServerState, plan_round
 
 
 def first_replies(prepared: Prepared) -> Replies:

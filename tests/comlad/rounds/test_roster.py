@@ -4,11 +4,12 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+from comlad.rounds._roster import Tally, TooFew
 from samples import small
 
+from comlad.coordinator import Cohort
 from comlad.errors import ErrorCode
-from comlad.rounds import Cohort, Roster
-from comlad.rounds._roster import Tally, TooFew
+from comlad.rounds import Roster
 
 
 def roster_of(*assignments: str, **changes: Any) -> Roster:

@@ -14,10 +14,10 @@ from arrival_samples import Timetable
 from feature_pairs import BASE, FEATURES
 
 from comlad.config import with_assignments
+from comlad.coordinator import Coordinator
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared, experiment_warnings, prepare, read_experiment
 from comlad.process.memory import spool_to, spooled
-from comlad.rounds import Roster
 from comlad.runs import Participation, RoundRecord, model_sha256
 from comlad.session import Simulation
 
@@ -202,7 +202,7 @@ def test_a_rejected_reply_lowers_f_until_the_next_accepted_one() -> None:
 
     for _ in recorded:
         cohort = simulation.run_round().opened.cohort
-        tallies.append(session.roster.close(cohort))
+        tallies.append(session.coordinator.close(cohort))
 
     assert [(4 in each[0], each[1]) for each in tallies] == [
         (True, 1),
@@ -305,7 +305,7 @@ def test_the_warning_about_a_straggler_names_a_max_staleness_that_helps(setting:
 
 def test_a_sampled_round_without_free_devices_waits_for_late_replies() -> None:
     class NobodyConnected(Timetable):
-        def begin(self, round: int, roster: Roster) -> Participation:
+        def begin(self, round: int, coordinator: Coordinator) -> Participation:
             return Participation(participants=() if round else (0, 1, 2))
 
     prepared = experiment("devices={count=3, per_round=3, max_staleness=4}", "rounds=2")

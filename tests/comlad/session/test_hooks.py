@@ -9,9 +9,10 @@ import numpy as np
 from samples import small
 
 from comlad.compression import Buffer
+from comlad.coordinator import Cohort
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.rounds import Cohort, HookState, Roster, RoundHook, RoundPlan, ServerState
+from comlad.rounds import HookState, Roster, RoundHook, RoundPlan, ServerState
 from comlad.runs import RoundRecord
 from comlad.session import Simulation, Snapshot
 

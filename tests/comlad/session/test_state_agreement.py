@@ -10,6 +10,7 @@ import pytest
 from samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
 from comlad.compression import Payload
+from comlad.coordinator import draw_participants
 from comlad.estimators import StateVectors
 from comlad.experiment import Prepared
 from comlad.rounds import (
@@ -21,7 +22,6 @@ from comlad.rounds import (
     device_messages,
     plan_round,
 )
-from comlad.rounds._devices import draw_participants
 from comlad.runs import read_participation
 from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse

@@ -18,13 +18,14 @@ from comlad.audit import (
 )
 from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
+from comlad.coordinator import Coordinator
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import Method
 from comlad.problems import rounding_bound
-from comlad.rounds import Roster, ServerState
+from comlad.rounds import ServerState
 from comlad.runs import Totals
 
 
@@ -105,14 +106,18 @@ class Audits(Feature):
         trailer_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
         return replace(method, trailer_bytes=trailer_bytes)
 
-    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+    ) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
-            yield Reassignment(roster, self.run.data.copies, saved.get(Reassignment.name))
+            yield Reassignment(
+                method.device_count, self.run.data.copies, saved.get(Reassignment.name)
+            )
 
         auditor = Auditor(
             self.settings,
             method,
-            roster,
+            coordinator,
             rounds=self.experiment.rounds,
             start=start,
             saved=saved.get(Auditor.name),

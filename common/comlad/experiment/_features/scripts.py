@@ -6,11 +6,12 @@ from typing import Any
 
 from comlad.aggregation import SAMPLE_COUNT, is_sample_count
 from comlad.compression import Buffer
+from comlad.coordinator import Coordinator, events
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment._loaded import Feature, Hooks, Saved
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
-from comlad.rounds import Roster, RoundHook, ServerState
+from comlad.rounds import RoundHook, ServerState
 
 
 class TrainingScripts(Feature):
@@ -26,8 +27,10 @@ class TrainingScripts(Feature):
         is_weighted = weights_by_samples(self.experiment.problem)
         return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
 
-    def hooks(self, method: Method, roster: Roster, start: ServerState, saved: Saved) -> Hooks:
-        return [_SampleCounts(roster)] if weights_by_samples(self.experiment.problem) else []
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+    ) -> Hooks:
+        return [_SampleCounts(coordinator)] if weights_by_samples(self.experiment.problem) else []
 
 
 class _SampleCounts(RoundHook):
@@ -38,9 +41,9 @@ class _SampleCounts(RoundHook):
 
     name = "samples"
 
-    def __init__(self, roster: Roster) -> None:
-        self._roster = roster
-        self._recorded = roster.samples  # the counts when the last round closed
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._recorded = coordinator.roster.samples  # the counts when the last round closed
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         trailer = indices[-SAMPLES_TRAILER_BYTES:]
@@ -48,12 +51,11 @@ class _SampleCounts(RoundHook):
         if len(trailer) < SAMPLES_TRAILER_BYTES or not is_sample_count(count):
             reason = f"the reply must end with its number of samples, {SAMPLE_COUNT}"
             raise MessageError(reason, key="indices")
-        if device not in self._roster.samples:
-            self._roster.samples = {**self._roster.samples, device: count}
+        self._coordinator.handle(events.Claimed({device: count}))
         return indices[:-SAMPLES_TRAILER_BYTES]
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        self._recorded = self._roster.samples
+        self._recorded = self._coordinator.roster.samples
 
     def record(self) -> Mapping[str, Any]:
         return {"samples": self._recorded}

@@ -6,7 +6,6 @@ from typing import Any
 from comlad.datasets import weights_by_samples
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature, Loaded
-from comlad.rounds import Roster
 from comlad.runs import Totals
 
 
@@ -15,11 +14,6 @@ class SampleWeights(Feature):
     def warnings(experiment: Experiment) -> Iterator[str]:
         if hasattr(experiment.attack, "aggregator"):
             yield "[attack] is optimized against the unweighted aggregator, so it may be weak here"
-
-    def configure(self, roster: Roster) -> None:
-        roster.weigh = self.experiment.weighting
-        # Without training data on the server, the devices claim their counts.
-        roster.samples = sample_counts(self.run) if self.run.data.train else {}
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
         weighting = self.experiment.weighting(samples)

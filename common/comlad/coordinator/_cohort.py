@@ -1,0 +1,310 @@
+"""The devices of one round, each in exactly one `DeviceStatus`.
+
+Everybody may read a `Cohort`. Only the coordinator holds the `MutableCohort` behind it.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from enum import Enum, auto
+from typing import NamedTuple
+
+from comlad.errors import ErrorCode
+
+
+class DeviceStatus(Enum):
+    """The state of a device in a round; docs/concepts/architecture.md has the diagram."""
+
+    IDLE = auto()  # it was not drawn, and owes no reply that could count
+    UNSENT = auto()  # it participates, but is offline or still working on an expired round
+    BUSY = auto()  # it was sent this round, or an earlier one whose reply still counts
+    SILENT = auto()  # its reply had no update for it
+    DECLINED = auto()  # it has announced that it sends no update
+    ACCEPTED = auto()  # its update is valid
+    REJECTED = auto()  # its update is invalid
+    SUSPENDED = auto()  # it owes an audit its state
+    EXCLUDED = auto()  # it is banned, or its certificate is revoked
+
+    __hash__ = object.__hash__  # Enum's own hash is several times slower
+
+
+# The states in which an update of the device would still be validated.
+_EXPECTED = (DeviceStatus.UNSENT, DeviceStatus.BUSY, DeviceStatus.SILENT, DeviceStatus.DECLINED)
+
+
+class CacheView(NamedTuple):
+    """The coordinator's view of the cached updates of asynchronous rounds."""
+
+    rounds: Mapping[int, int]  # by device id, the round in which its update was computed
+    rejected: frozenset[int] = frozenset()  # the devices whose latest reply was rejected
+
+
+NO_CACHE = CacheView({})
+
+
+class Cohort:
+    """A read-only view of the devices of one round. It stays valid after the round has closed.
+
+    Attributes:
+        round: t.
+        participants: The ascending ids of the devices that were drawn; None means all devices.
+        devices: The ascending ids of all devices that may reply: the participants, and the
+            devices that were busy with an earlier round when this one opened.
+        distrusted: The devices whose latest reply, in an earlier round, was rejected.
+    """
+
+    def __init__(
+        self,
+        round: int,
+        count: int,
+        participants: tuple[int, ...] | None,
+        earlier_rounds: Mapping[int, int],
+        cache: CacheView,
+    ) -> None:
+        self.round = round
+        self.participants = participants
+        self.devices: Sequence[int] = range(count)
+        if participants is not None:
+            self.devices = tuple(sorted([*participants, *earlier_rounds]))
+        self.distrusted = cache.rejected
+
+        self._by_status: dict[DeviceStatus, set[int]] = {status: set() for status in _STATUSES}
+        self._by_status[DeviceStatus.UNSENT].update(self.devices)
+        self._by_status[DeviceStatus.UNSENT].difference_update(earlier_rounds)
+        self._by_status[DeviceStatus.BUSY].update(earlier_rounds)
+        self._expected = set(self.devices)  # an index of the states in _EXPECTED
+
+        self._earlier_rounds = dict(earlier_rounds)
+        self._cached = dict(cache.rounds)
+        self._rejected: dict[int, str] = {}
+        self._not_finite = 0
+        self._sent: set[int] = set()
+        self._arrived: set[int] = set()
+        self._too_late: dict[int, int] = {}
+        self._recovered: set[int] = set()
+        self._steps: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
+
+    def status(self, device: int) -> DeviceStatus:
+        for status, devices in self._by_status.items():
+            if device in devices:
+                return status
+        return DeviceStatus.IDLE
+
+    def having(self, status: DeviceStatus) -> Set[int]:
+        """The devices in a state other than IDLE."""
+        return self._by_status[status]
+
+    @property
+    def expected(self) -> Set[int]:
+        """The devices whose update would be validated if it arrived now."""
+        return self._expected
+
+    @property
+    def missing(self) -> Set[int]:
+        """The devices among `devices` that are neither accepted, rejected nor excluded."""
+        suspended = self._by_status[DeviceStatus.SUSPENDED]
+        if not suspended:
+            return self._expected
+        return self._expected | suspended.intersection(self.devices)
+
+    @property
+    def accepted(self) -> Set[int]:
+        return self._by_status[DeviceStatus.ACCEPTED]
+
+    @property
+    def excluded(self) -> Set[int]:
+        """All excluded devices of the run, even those that are not among `devices`."""
+        return self._by_status[DeviceStatus.EXCLUDED]
+
+    @property
+    def rejected(self) -> Mapping[int, str]:
+        """The reason for each of `devices` that is rejected or excluded, in order of arrival."""
+        return self._rejected
+
+    @property
+    def not_finite(self) -> int:
+        """The number of updates that were rejected for NaN or infinity."""
+        return self._not_finite
+
+    @property
+    def earlier_rounds(self) -> Mapping[int, int]:
+        """The round of each device whose reply belongs to an earlier round."""
+        return self._earlier_rounds
+
+    @property
+    def cached(self) -> Mapping[int, int]:
+        """The round of each cached update that has not expired."""
+        return self._cached
+
+    @property
+    def sent(self) -> Set[int]:
+        """The devices that were sent this round."""
+        return self._sent
+
+    @property
+    def arrived(self) -> Set[int]:
+        """The devices whose reply has arrived in time, even if it was empty."""
+        return self._arrived
+
+    @property
+    def too_late(self) -> Mapping[int, int]:
+        """The round of each reply that had expired on arrival; empty without a grace period."""
+        return self._too_late
+
+    @property
+    def recovered(self) -> Set[int]:
+        """The devices that have fetched a lost estimator state from the server."""
+        return self._recovered
+
+    @property
+    def steps(self) -> Mapping[int, int]:
+        """The claimed number of local steps of each device that took fewer than K."""
+        return self._steps
+
+    @property
+    def pending(self) -> Mapping[int, int]:
+        """After the close, the round of each reply that may still count in a later round."""
+        return self._pending
+
+    @property
+    def counted(self) -> Set[int]:
+        """The devices whose update the aggregator receives if the round closes now."""
+        if not self._cached:  # avoids a copy for every reply of a synchronous round
+            return self.accepted
+        return self.accepted | (self._cached.keys() - self._rejected.keys())
+
+    @property
+    def faulty(self) -> Set[int]:
+        """The devices that are excluded, or whose latest reply was rejected."""
+        return self.excluded | self._rejected.keys() | self.distrusted.difference(self.accepted)
+
+    @property
+    def uncounted(self) -> Set[int]:
+        """The participants that have neither a verdict nor a cached update."""
+        devices = self.missing - self._cached.keys()
+        if self.participants is None:
+            return devices
+        return devices & set(self.participants)
+
+    def is_drawn(self, device: int) -> bool:
+        """Return True if a device is a participant."""
+        if self.participants is None:
+            return True
+        position = bisect_left(self.participants, device)
+        return self.participants[position : position + 1] == (device,)
+
+    def round_of(self, device: int) -> int:
+        """The round to which a device's reply belongs."""
+        return self._earlier_rounds.get(device, self.round)
+
+    def all_replied(self, devices: Iterable[int]) -> bool:
+        """Return True if no update of these devices is expected any more."""
+        return self._expected.isdisjoint(devices)
+
+    def any_replied(self, devices: Collection[int]) -> bool:
+        """Return True if an update of one of these devices was accepted or rejected."""
+        accepted = self._by_status[DeviceStatus.ACCEPTED]
+        rejected = self._by_status[DeviceStatus.REJECTED]
+        return not (accepted.isdisjoint(devices) and rejected.isdisjoint(devices))
+
+
+_STATUSES = tuple(status for status in DeviceStatus if status is not DeviceStatus.IDLE)
+
+
+class MutableCohort(Cohort):
+    """The transitions between the states of a device. Each ignores devices in any other state."""
+
+    def send(self, devices: Iterable[int]) -> None:
+        """UNSENT or SILENT → BUSY."""
+        devices = set(devices)
+        self._sent |= devices
+        self._move(devices, (DeviceStatus.UNSENT, DeviceStatus.SILENT), DeviceStatus.BUSY)
+
+    def give_up(self, devices: Iterable[int]) -> None:
+        """BUSY → UNSENT, or → IDLE if the device was busy with an earlier round and not drawn."""
+        for device in devices:
+            if device not in self._by_status[DeviceStatus.BUSY]:
+                continue
+            self._earlier_rounds.pop(device, None)
+            status = DeviceStatus.UNSENT if self.is_drawn(device) else DeviceStatus.IDLE
+            self._move({device}, (DeviceStatus.BUSY,), status)
+
+    def arrive(self, devices: Iterable[int]) -> None:
+        """BUSY → SILENT, at the end of a reply that arrives in time."""
+        devices = set(devices)
+        self._arrived |= devices
+        self._move(devices, (DeviceStatus.BUSY,), DeviceStatus.SILENT)
+
+    def decline(self, devices: Iterable[int]) -> None:
+        """BUSY → DECLINED."""
+        self._move(set(devices), (DeviceStatus.BUSY,), DeviceStatus.DECLINED)
+
+    def accept(self, devices: Iterable[int]) -> None:
+        """Any state in which an update is expected → ACCEPTED."""
+        self._move(set(devices), _EXPECTED, DeviceStatus.ACCEPTED)
+
+    def retract(self, devices: Iterable[int]) -> None:
+        """ACCEPTED → SILENT."""
+        self._move(set(devices), (DeviceStatus.ACCEPTED,), DeviceStatus.SILENT)
+
+    def reject(self, device: int, reason: str, code: ErrorCode) -> None:
+        """Any state in which an update is expected → REJECTED."""
+        if device not in self._expected:
+            return
+        self._move({device}, _EXPECTED, DeviceStatus.REJECTED)
+        self._rejected[device] = reason
+        if code == "not-finite":
+            self._not_finite += 1
+
+    def suspend(self, device: int) -> None:
+        """Any state but REJECTED and EXCLUDED → SUSPENDED."""
+        if self.status(device) not in (DeviceStatus.REJECTED, DeviceStatus.EXCLUDED):
+            self._remove(device)
+            self._by_status[DeviceStatus.SUSPENDED].add(device)
+
+    def exclude(self, device: int, reason: str) -> None:
+        """Any state → EXCLUDED."""
+        self._remove(device)
+        self._by_status[DeviceStatus.EXCLUDED].add(device)
+        if device in self.devices:
+            self._rejected[device] = reason
+
+    def evict(self, device: int) -> None:
+        self._cached.pop(device, None)
+
+    def note_too_late(self, devices: Iterable[int], round: int) -> None:
+        self._too_late.update(dict.fromkeys(devices, round))
+
+    def note_steps(self, device: int, steps: int) -> None:
+        self._steps[device] = steps
+
+    def note_recovered(self, device: int) -> None:
+        self._recovered.add(device)
+
+    def close(self, oldest_round: int) -> None:
+        """Fix `pending`, given the oldest round whose replies count in the next round."""
+        for device in self._by_status[DeviceStatus.BUSY]:
+            if self.round_of(device) >= oldest_round:
+                self._pending[device] = self.round_of(device)
+
+    def _move(
+        self, devices: set[int], sources: Iterable[DeviceStatus], target: DeviceStatus
+    ) -> None:
+        for source in sources:
+            moved = self._by_status[source] & devices
+            if not moved:
+                continue
+            self._by_status[source] -= moved
+            if target is not DeviceStatus.IDLE:
+                self._by_status[target] |= moved
+            if target in _EXPECTED:
+                self._expected |= moved
+            else:
+                self._expected -= moved
+
+    def _remove(self, device: int) -> None:
+        """Take a device out of its state, and drop its cached update."""
+        for devices in self._by_status.values():
+            devices.discard(device)
+        self._expected.discard(device)
+        self.evict(device)

@@ -1,0 +1,189 @@
+"""The policies for slow devices that learn from earlier rounds: grace, excuses and the budget.
+
+The server cannot tell a slow link from an attacker. Each policy therefore relies only on times that
+f attackers cannot increase, or gives up on at most f devices.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from comlad.coordinator._exchanges import SILENCE_S
+from comlad.coordinator._settings import Devices
+from comlad.coordinator._timers import ExponentialBackoff, Pause
+from comlad.coordinator.events import Delayed
+
+# The maximum time for which a straggler is excused, in deadlines.
+_MAX_EXCUSED_DEADLINES = 64
+# The waiting budget at the start of a run, which absorbs the jitter of its first rounds.
+_FIRST_BUDGET_S = 1.0
+# A delay is reported only once it adds up to this time.
+_NOTABLE_DELAY_S = 10.0
+
+
+class GracePeriod:
+    """The wait for stragglers: a multiple of the upper median of the devices' last reply times.
+
+    A device that has never replied counts as infinitely slow. Attackers are a minority, so they can
+    move the median only between the reply times of honest devices. `seconds` is infinite while the
+    median is unknown, and without a factor.
+    """
+
+    def __init__(self, factor: float | None) -> None:
+        self.seconds = math.inf
+        self._factor = factor
+        self._asked: set[int] = set()  # the devices that were ever sent a round
+        self._reply_seconds: dict[int, float] = {}
+
+    def sent(self, devices: Iterable[int]) -> None:
+        if self._factor is not None:
+            self._asked.update(devices)
+
+    def replied(self, devices: Iterable[int], seconds: float) -> None:
+        """Note the duration of a reply, even if it is too stale to count."""
+        if self._factor is None:
+            return
+        self._reply_seconds.update(dict.fromkeys(devices, seconds))
+        if self.seconds == math.inf:
+            self.update()
+
+    def update(self) -> None:
+        """Recompute `seconds`. It stays fixed during a round, once it is known."""
+        middle = len(self._asked) // 2
+        self.seconds = math.inf
+        if self._factor is not None and len(self._reply_seconds) > middle:
+            self.seconds = self._factor * sorted(self._reply_seconds.values())[middle]
+
+    def state(self) -> dict[str, Any]:
+        return {"asked": sorted(self._asked), "reply_seconds": list(self._reply_seconds.items())}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._asked = set(state["asked"])
+        self._reply_seconds = dict(state["reply_seconds"])
+
+
+class Excuses:
+    """Excuses a device that has missed a deadline: rounds close without waiting for it.
+
+    An excuse lasts one deadline at first, and twice as long after each repeat. A silent device can
+    therefore at most halve the speed of a run. Its replies are still accepted if they are in time.
+    """
+
+    def __init__(self, devices: Devices) -> None:
+        self._devices = devices
+        deadline_s = devices.deadline_s or SILENCE_S
+        self._backoff = ExponentialBackoff[int](deadline_s, _MAX_EXCUSED_DEADLINES * deadline_s)
+
+    def deadline_missed(self, devices: Collection[int], now: float) -> None:
+        self._backoff.suspend(devices, now)
+
+    def is_excused(self, devices: Iterable[int], now: float) -> bool:
+        return self._devices.tolerated > 0 and self._backoff.remaining(devices, now) > 0
+
+    def excused(self, connected: set[int], now: float) -> list[int]:
+        """Choose as many of a round's connected devices as it can spare, longest excuse first.
+
+        More stragglers than that suggest a network problem, so the round waits for the rest.
+        """
+        remaining_s = self._backoff.suspended(now)
+        if not remaining_s:
+            return []
+
+        devices = self._devices
+        spare = devices.tolerated_per_round
+        if devices.quorum is not None:
+            spare = min(spare, devices.participants - devices.quorum)
+        absent = devices.participants - len(connected)
+        stragglers = connected.intersection(remaining_s).difference(devices.always_await)
+        longest_first = sorted(stragglers, key=lambda device: (-remaining_s[device], device))
+        return longest_first[: max(spare - absent, 0)]
+
+    def state(self) -> list[Any]:
+        return list(self._backoff.pauses.items())
+
+    def restore(self, state: Iterable[Any]) -> None:
+        self._backoff.pauses = {device: Pause(*pause) for device, pause in state}
+
+
+class DelayAccount:
+    """Accounts for the time that rounds spend waiting for their f slowest devices.
+
+    A round is delayed from the moment at which it could close without these devices. The time
+    before that moment is the time that the other devices need. With [devices] wait_budget, the
+    total delay may not exceed that multiple of the total time of the others.
+    """
+
+    def __init__(self, factor: float | None) -> None:
+        self._factor = factor
+        self._others_s = 0.0
+        self._delay_s = 0.0
+        self._delay_by_device = defaultdict[int, float](float)
+        self._reported_s: dict[int, float] = {}  # each device's delay at its last report
+
+    def add_others(self, seconds: float) -> None:
+        """Add the time that the other devices needed in the open round."""
+        self._others_s += seconds
+
+    @property
+    def budget_s(self) -> float:
+        """The time for which the open round may be delayed; infinite without a budget."""
+        if self._factor is None:
+            return math.inf
+        return max(_FIRST_BUDGET_S + self._factor * self._others_s - self._delay_s, 0.0)
+
+    def add_delays(self, seconds: Mapping[int, float]) -> Delayed | None:
+        """Add a round's delay by device; report the devices that cost more than all others.
+
+        A device is reported again whenever its delay has doubled.
+        """
+        self._delay_s += max(seconds.values(), default=0.0)
+        reported = []
+        for device, delay_s in seconds.items():
+            self._delay_by_device[device] += delay_s
+            threshold_s = max(_NOTABLE_DELAY_S, self._others_s, 2 * self._reported_s.get(device, 0))
+            if self._delay_by_device[device] >= threshold_s:
+                self._reported_s[device] = self._delay_by_device[device]
+                reported.append(device)
+        return self._report(reported)
+
+    def summary(self) -> Delayed | None:
+        """The devices whose delay over the whole run exceeds the time of the others."""
+        threshold_s = max(_NOTABLE_DELAY_S, self._others_s)
+        delays = self._delay_by_device
+        return self._report([device for device in delays if delays[device] >= threshold_s])
+
+    def _report(self, devices: list[int]) -> Delayed | None:
+        if not devices:
+            return None
+        longest_s = max(self._delay_by_device[device] for device in devices)
+        return Delayed(sorted(devices), longest_s, self._others_s)
+
+    def state(self) -> dict[str, float]:
+        return {"others_s": self._others_s, "delay_s": self._delay_s}
+
+    def restore(self, state: Mapping[str, float]) -> None:
+        self._others_s = state["others_s"]
+        self._delay_s = state["delay_s"]
+
+
+class Stragglers:
+    """The three policies of this module, for one run."""
+
+    def __init__(self, devices: Devices) -> None:
+        self.grace = GracePeriod(devices.grace_factor)
+        self.excuses = Excuses(devices)
+        self.delays = DelayAccount(devices.wait_budget)
+
+    def state(self) -> dict[str, Any]:
+        """A copy of everything that affects later rounds, as JSON values."""
+        return {
+            "grace": self.grace.state(),
+            "excuses": self.excuses.state(),
+            "delays": self.delays.state(),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self.grace.restore(state["grace"])
+        self.excuses.restore(state["excuses"])
+        self.delays.restore(state["delays"])

@@ -1,0 +1,253 @@
+"""The policy that decides whether a round's updates suffice, and with which f and weights.
+
+f is the number of counted updates that the aggregator must assume to be Byzantine. A rejected or
+excluded device is known to be faulty, and lowers f by one. A missing device may be honest, so it
+never lowers f, unless [devices] missing = "fault". A round makes a step only if f updates are a
+minority, and if the aggregator supports that f.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.aggregation import Weighting
+from comlad.coordinator._cohort import Cohort, DeviceStatus
+from comlad.coordinator._settings import Devices
+from comlad.errors import ErrorCode
+from comlad.method import RoundAggregator
+
+# Turns the sample counts of devices, by id, into their weights.
+Weigh = Callable[[Mapping[int, int]], Weighting]
+
+
+class Tally(NamedTuple):
+    """The updates that count in a round."""
+
+    devices: tuple[int, ...]  # ascending; they have an accepted reply or a cached update
+    f: int  # the number of these that may be Byzantine; with weights, their largest total weight
+    weights: NDArray[np.int64] | None = None  # shape (n,); None if updates are unweighted
+
+
+class TooFew(NamedTuple):
+    """The verdict that a round's updates do not suffice."""
+
+    reason: str
+    code: ErrorCode = "too-few-replies"
+
+
+class _Counts(NamedTuple):
+    """The sizes of the sets of a `Cohort` that have the same names."""
+
+    accepted: int
+    rejected: int
+    excluded: int
+    faulty: int
+    counted: int
+    uncounted: int  # without the devices that are already faulty; 0 in a synchronous round
+
+
+@dataclass(frozen=True, slots=True)
+class TallyPolicy:
+    """Judges cohorts. In every method, `samples` is empty if updates are unweighted."""
+
+    devices: Devices
+    aggregator: RoundAggregator
+    weigh: Weigh | None = None
+
+    def tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
+        """Decide which updates of a closing round count, and how many may be Byzantine."""
+        counts = self._count(cohort)
+        # A round that may not be skipped closes only once it has its quorum. Do not check that
+        # again, because a run may be replayed with a different quorum.
+        if self.may_skip(cohort) or not counts.accepted:
+            too_few = self._below_quorum(counts) or self._without_awaited(cohort)
+            if too_few:
+                return too_few
+        if too_few := self._without_majority(counts):
+            return too_few
+
+        if samples:
+            return self._weighted_tally(cohort, samples)
+        return Tally(tuple(sorted(cohort.counted)), self._f(counts))
+
+    def shortfall(self, cohort: Cohort, samples: Mapping[int, int]) -> TooFew | None:
+        """The reason why a round should wait for more replies; None if it can close."""
+        if len(cohort.accepted) < self.devices.count:  # false in most rounds
+            too_few = self._count_shortfall(self._count(cohort)) or self._without_awaited(cohort)
+            if too_few:
+                return self._with_cause(too_few, cohort)
+        if not samples:
+            return None
+
+        drawn = cohort.participants
+        if drawn is not None and cohort.accepted >= set(drawn):
+            return None  # waiting cannot improve an unlucky draw, so the round is skipped at once
+        tally = self._weighted_tally(cohort, samples)
+        return tally if isinstance(tally, TooFew) else None
+
+    def may_skip(self, cohort: Cohort) -> bool:
+        """Return True if a round with too few replies closes without changing the model."""
+        return self.devices.skips_rounds or self.is_declined(cohort)
+
+    def is_declined(self, cohort: Cohort) -> bool:
+        """Return True if waiting is futile: all missing devices have declined, or more than f."""
+        declined = len(cohort.having(DeviceStatus.DECLINED))
+        if not declined or self.devices.too_few == "stop":
+            return False
+        return declined == len(cohort.missing) or declined > self.devices.tolerated
+
+    def can_draw(self, available: int, excluded: int) -> bool:
+        """Return True if a sampled round would suffice when all of its participants reply."""
+        drawn = min(available, self.devices.participants)
+        counts = _Counts(
+            accepted=drawn,
+            rejected=0,
+            excluded=excluded,
+            faulty=excluded,
+            counted=drawn,
+            uncounted=0,
+        )
+        return self._count_shortfall(counts) is None
+
+    def _count(self, cohort: Cohort) -> _Counts:
+        uncounted = len(cohort.uncounted - cohort.distrusted) if self.devices.max_staleness else 0
+        return _Counts(
+            accepted=len(cohort.accepted),
+            rejected=len(cohort.rejected),
+            excluded=len(cohort.excluded),
+            faulty=len(cohort.faulty),
+            counted=len(cohort.counted),
+            uncounted=uncounted,
+        )
+
+    def _f(self, counts: _Counts) -> int:
+        """The number of counted updates that may be Byzantine."""
+        devices = self.devices
+        left_in_round = devices.tolerated_per_round - counts.rejected
+        left_in_run = devices.tolerated - counts.faulty
+        f = min(left_in_round, left_in_run)
+        if devices.missing == "fault":
+            f -= self._missing(counts)
+        return max(f, 0)
+
+    def _missing(self, counts: _Counts) -> int:
+        """The number of devices that should have an update, and are not known to be faulty."""
+        if self.devices.max_staleness:
+            return counts.uncounted
+        asked = self.devices.participants - counts.rejected
+        not_faulty = self.devices.count - counts.faulty
+        return min(asked, not_faulty) - counts.counted
+
+    def _count_shortfall(self, counts: _Counts) -> TooFew | None:
+        if counts.accepted == self.devices.participants:
+            return None
+        if too_few := self._below_quorum(counts):
+            return too_few
+        if self.devices.max_staleness and self.devices.per_round:
+            return None  # waiting cannot fill the cache: only later rounds draw different devices
+        if too_few := self._without_majority(counts):
+            return too_few
+        if reason := self.aggregator.shortfall(counts.counted, self._f(counts)):
+            return TooFew(f"{self._describe(counts)}: {reason}")
+        return None
+
+    def _below_quorum(self, counts: _Counts) -> TooFew | None:
+        if counts.accepted == 0:
+            return TooFew(self._describe(counts))
+        quorum = min(self.devices.required_replies, self.devices.count - counts.excluded)
+        if counts.accepted < quorum:
+            return TooFew(f"{self._describe(counts)}, but the quorum is {quorum}")
+        return None
+
+    def _without_majority(self, counts: _Counts) -> TooFew | None:
+        devices = self.devices
+        f = self._f(counts)
+        if counts.counted > 2 * f:
+            return None
+
+        fix = 'set [devices] missing = "fault" if the silent devices are the attackers'
+        if not devices.max_staleness:
+            problem = f"{self._describe(counts)}, but f = {f} requires {2 * f + 1} for a majority"
+            return TooFew(f"{problem}; {fix}")
+        if devices.per_round:
+            fix = "if this persists, increase [devices] per_round or max_staleness"
+        problem = f"only {counts.counted} of {devices.count} devices have a cached update"
+        return TooFew(f"{problem}, so attackers could be the majority; {fix}")
+
+    def _without_awaited(self, cohort: Cohort) -> TooFew | None:
+        """Require a reply from each device in [devices] always_await, even if it is empty."""
+        for device in self.devices.always_await:
+            if cohort.status(device) in (DeviceStatus.UNSENT, DeviceStatus.BUSY):
+                return TooFew(f"device {device} has not replied, and is in [devices] always_await")
+        return None
+
+    def _describe(self, counts: _Counts) -> str:
+        share = f"{counts.accepted} of {self.devices.participants}"
+        if counts.rejected:
+            return f"{share} replies were accepted and {counts.rejected} rejected"
+        return f"{share} devices replied" if counts.accepted else "no device replied"
+
+    def _with_cause(self, too_few: TooFew, cohort: Cohort) -> TooFew:
+        """Add the first rejection, and diagnose divergence if honest replies are not finite."""
+        invalid = cohort.having(DeviceStatus.REJECTED)
+        if not invalid:
+            return too_few
+
+        device = min(invalid)
+        reason = f"{too_few.reason}; device {device}: {cohort.rejected[device]}"
+        attackers = max(self.devices.tolerated, self.devices.byzantine_count)
+        if cohort.round and cohort.not_finite > attackers:
+            return TooFew(f"{reason}; the run diverged: try a smaller learning rate", "diverged")
+        return TooFew(reason)
+
+    def _weighted_tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
+        """Tally by weight. F refers to all devices, so a missing device does not lower it."""
+        assert self.weigh is not None
+        aggregation = self.aggregator.aggregation
+        weighting = self._without_excluded(self.weigh(samples), cohort)
+        if reason := weighting.shortfall(aggregation, "[devices] tolerate"):
+            return TooFew(reason)
+        weighting = self._of_participants(weighting, cohort)
+
+        faulty = cohort.rejected.keys() | (cohort.distrusted - cohort.accepted)
+        if self.devices.missing == "fault":
+            faulty |= cohort.uncounted
+        byzantine = weighting.byzantine(faulty)
+        counted = tuple(sorted(cohort.counted))
+        total = sum(weighting.weights[device] for device in counted)
+
+        if total >= 2**63:
+            return TooFew(f"the devices claim {total} samples in total, which overflows int64")
+        if reason := aggregation.sample_shortfall(total, byzantine):
+            return TooFew(reason)
+        # Even an aggregator without an f must not lose its honest majority to an outage.
+        had_majority = 2 * weighting.byzantine() < weighting.total
+        if had_majority and 2 * byzantine >= total:
+            return TooFew(
+                f"{byzantine:,} of the {total:,} samples behind these updates may be Byzantine"
+            )
+        return Tally(counted, byzantine, weighting.of_devices(counted))
+
+    def _without_excluded(self, weighting: Weighting, cohort: Cohort) -> Weighting:
+        """Drop the weights of excluded devices, so that a false count does not outlive a ban."""
+        if not cohort.excluded or isinstance(weighting.tolerate, float):
+            return weighting
+        weights = {
+            device: weight
+            for device, weight in weighting.weights.items()
+            if device not in cohort.excluded
+        }
+        remaining_f = max(self.devices.tolerated - len(cohort.excluded), 0)
+        return replace(weighting, weights=weights, tolerate=remaining_f)
+
+    def _of_participants(self, weighting: Weighting, cohort: Cohort) -> Weighting:
+        """Restrict the weights of a synchronous round to the devices that were drawn."""
+        if cohort.participants is None or self.devices.max_staleness:
+            return weighting
+        known = weighting.weights
+        weights = {device: known[device] for device in cohort.participants if device in known}
+        tolerate = min(self.devices.tolerated_per_round, weighting.tolerate)
+        return replace(weighting, weights=weights, tolerate=tolerate)

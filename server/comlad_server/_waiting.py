@@ -1,0 +1,92 @@
+"""Wait until the coordinator lets a round open or close, and log its notices."""
+
+import math
+import time
+
+from comlad.coordinator import Action, events
+from comlad.errors import RoundError
+from comlad_server._connections import Connections
+from comlad_server._recorder import Recorder
+
+# The interval between measurements of the devices' progress.
+_MEASURE_S = 1.0
+
+
+class Waiter:
+    """Sends the coordinator its ticks. All methods raise RoundError if the run must stop."""
+
+    def __init__(self, connections: Connections, recorder: Recorder) -> None:
+        self._connections = connections
+        self._coordinator = connections.coordinator
+        self._recorder = recorder
+
+    def may_proceed(self) -> bool:
+        """Return True if the next round may open now, or the open round may close."""
+        actions = self._connections.dispatcher.handle(events.Tick())
+        for action in actions:
+            if isinstance(action, events.Stop):
+                raise action.error
+            self._log(action)
+        return any(isinstance(action, events.MayOpen | events.MayClose) for action in actions)
+
+    async def wait(self) -> bool:
+        """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
+        interval_s = min(_MEASURE_S, self._coordinator.devices.deadline_s or math.inf)
+        next_measurement = time.monotonic() + interval_s
+        while not self.may_proceed():
+            await self._sleep(until=next_measurement)
+            if await self._recorder.poll():
+                return False
+            if time.monotonic() >= next_measurement:
+                self._connections.dispatcher.measure_progress()
+                next_measurement = time.monotonic() + interval_s
+        return True
+
+    async def wait_for_start(self, max_connections: int) -> None:
+        """Wait until the first round may open."""
+        while not self.may_proceed():
+            self._check_capacity(max_connections)
+            await self._sleep()
+
+    async def _sleep(self, until: float = math.inf) -> None:
+        """Wait for a change, but no longer than the coordinator or the caller allows."""
+        wakeup = min(self._coordinator.next_wakeup(), until)
+        timeout_s = None if wakeup == math.inf else wakeup - time.monotonic()
+        await self._connections.wait_for_change(timeout_s)
+
+    def _check_capacity(self, max_connections: int) -> None:
+        """Stop if the limit on open files keeps out devices that the start needs."""
+        devices = self._coordinator.devices
+        ready = self._connections.ready
+        has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.count)
+        if has_quorum or len(ready) < max_connections:
+            return
+        if len({stream.peer for stream in ready}) >= max_connections:
+            raise RoundError(
+                f"{len(self._coordinator.absent())} devices cannot join, because ulimit -n allows "
+                f"only {max_connections} connections; raise it, or run more devices per process",
+                code="unavailable",
+            )
+
+    def _log(self, action: Action) -> None:
+        connections = self._connections
+        match action:
+            case events.Waiting(devices, advice):
+                fields = {"advice": advice} if advice else {}
+                connections.emit("waiting", devices=devices, **fields)
+            case events.StillWaiting(round, devices, seconds):
+                connections.emit("long_round", round=round, seconds=seconds, devices=devices)
+            case events.DeadlineMissed():
+                self._log_missed_deadline(action)
+            case events.Extended(round, devices, reason, left):
+                connections.emit("repeated", round=round, devices=devices, reason=reason, left=left)
+            case events.Delayed():
+                connections.warn([connections.slow.describe_delay(action)])
+
+    def _log_missed_deadline(self, missed: events.DeadlineMissed) -> None:
+        connections = self._connections
+        for process in missed.overdue:
+            if (traffic := connections.dispatcher.owed_by(process)) is not None:
+                connections.slow.overdue(traffic)
+        fields = {} if self._coordinator.devices.deadline_s else {"waited_s": missed.seconds}
+        connections.emit("late", round=missed.round, devices=missed.devices, **fields)
