@@ -136,15 +136,16 @@ def test_draws_the_speeds_once_and_the_jitter_in_every_round() -> None:
 def test_drops_late_replies_and_sends_the_open_round_when_they_arrive() -> None:
     found = run("network.compute_s=[1, 1, 1, 1, 2.5]", "devices.deadline_s=2")
 
-    # The straggler is sent round 1 at 2.5 s, which keeps that round open until its deadline.
-    assert times(found) == [2, 4, 6, 7]
+    # The straggler is sent round 1 at 2.5 s. With f = 0, every round awaits it until the deadline.
+    assert times(found) == [2, 4, 6, 8]
     assert all(record.participation.missing == {4} for record in found)
 
 
 def test_waits_for_progress_but_only_60_seconds_for_a_silent_device() -> None:
-    slow = run('network.groups.a={devices=0, uplink="10kbit", compute_s=55}', "rounds=1")
-    silent = run("network.groups.a={devices=0, outages=[{from_s=0, for_s=500}]}", "rounds=1")
-    stuck = run("network.compute_s=[1, 1, 1, 1, 500]", "rounds=1")
+    robust = "rounds=1", "devices.tolerate=1"
+    slow = run('network.groups.a={devices=0, uplink="10kbit", compute_s=55}', *robust)
+    silent = run("network.groups.a={devices=0, outages=[{from_s=0, for_s=500}]}", *robust)
+    stuck = run("network.compute_s=[1, 1, 1, 1, 500]", *robust)
 
     assert (slow[0].simulated_seconds or 0) > 60
     assert not slow[0].participation.missing
@@ -152,10 +153,20 @@ def test_waits_for_progress_but_only_60_seconds_for_a_silent_device() -> None:
     assert [sorted(each[0].participation.missing) for each in (silent, stuck)] == [[0], [4]]
 
 
+@pytest.mark.parametrize(
+    "settings", [["devices.tolerate=0"], ["devices.tolerate=1", "devices.always_await=[4]"]]
+)
+def test_waits_without_limit_if_the_settings_ask_for_it(settings: list[str]) -> None:
+    found = run("network.compute_s=[1, 1, 1, 1, 500]", "rounds=2", *settings)
+
+    assert times(found) == [500, 1000]
+    assert not any(record.participation.missing for record in found)
+
+
 def test_repeats_the_deadline_until_the_quorum_has_replied() -> None:
     slow = "network.compute_s=[1, 1, 1, 5, 50]", "devices={count=5, quorum=4, deadline_s=2}"
 
-    assert times(run(*slow, "rounds=1")) == [6]
+    assert times(run(*slow, "rounds=1")) == [5]  # an extended round closes once it has its quorum
     assert times(run(*slow, "rounds=1", 'devices.too_few="skip"')) == [2]
     with pytest.raises(RoundError) as error:
         run(*slow, "devices.repeats=1")
@@ -304,7 +315,7 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
 
 
 def test_ends_a_run_whose_devices_are_never_present_for_long_enough() -> None:
-    with pytest.raises(RoundError, match="no device is present for long enough"):
+    with pytest.raises(RoundError, match="too few devices are ever present for long enough"):
         run("network={compute_s=20, absences=[{from_s=5, for_s=1, every_s=10}]}")
 
 
@@ -314,5 +325,5 @@ def test_ends_a_run_whose_devices_are_never_present_together() -> None:
         for i in range(2)
     ]
 
-    with pytest.raises(RoundError, match="too few devices are ever present at the same time"):
+    with pytest.raises(RoundError, match="too few devices are ever present for long enough"):
         run("devices={count=2, per_round=2, quorum=2}", *groups)
