@@ -210,7 +210,9 @@ class SimulatedClock(ArrivalSource):
                 continue
             total_bytes = _UNLIMITED_BYTES - round(activity.remaining_bytes)  # only growth counts
             transfers[process] = events.Transfer(total_bytes, _UNLIMITED_BYTES)
-            if activity.is_computing:
+            # A device sends its first Working message only after one interval.
+            busy_s = self.now - coordinator.owed[process].sent_at
+            if activity.is_computing and busy_s + _MARGIN_S >= _PROGRESS_S:
                 coordinator.handle(events.Working(process), self.now)
         coordinator.handle(events.Measured(transfers), self.now)
 
