@@ -323,7 +323,7 @@ def _changed_setting_hint(key: str, old: Any) -> str:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
     return (
         "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
-        "final_wait_s, min_bytes_per_s, max_staleness, grace, too_few, "
-        'repeats, samples, cap and (unless too_few = "skip") quorum; '
+        "final_wait_s, min_bytes_per_s, max_staleness, grace, wait_budget, too_few, repeats, "
+        "max_skipped, samples, cap and (unless rounds can be skipped) quorum and always_await; "
         "restore the old value, or choose a different --out"
     )

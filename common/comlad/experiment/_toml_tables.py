@@ -73,9 +73,12 @@ _CHANGEABLE_DEVICE_KEYS = (
     "repeats",
     "max_staleness",
     "grace",
+    "wait_budget",
     # Limits on weights.
     "samples",
     "cap",
+    # When a run counts as a failure.
+    "max_skipped",
     # How devices start and end.
     "final_wait_s",
     "command",
@@ -231,9 +234,10 @@ def fixed_settings(experiment: Experiment) -> Table:
 
     for key in _CHANGEABLE_DEVICE_KEYS:
         tables["devices"].pop(key, None)
-    # If rounds are skipped, the quorum affects the model.
+    # If rounds are skipped, the replies that a round requires affect the model.
     if not experiment.devices.skips_rounds:
         tables["devices"].pop("quorum", None)
+        tables["devices"].pop("always_await", None)
     return tables
 
 
