@@ -28,7 +28,7 @@ from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.process.watchdog import watchdog
 from comlad.rounds import process_groups
-from comlad.runs import RunReader, made_no_step
+from comlad.runs import RunReader, skipped_too_many
 from comlad_deploy import _subprocesses
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
@@ -247,7 +247,7 @@ class _Cluster:
             if not events.done() and not summary.exists():
                 _raise_if_failed(failure.result())
             await events
-            if summary.exists() and made_no_step(_read_summary(self._directory)):
+            if summary.exists() and skipped_too_many(_read_summary(self._directory)):
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()

@@ -100,7 +100,7 @@ def run(
 
     Raises:
         ConfigError: The experiment or an argument is invalid.
-        RoundError: The run diverged, a round had too few replies, or every round was skipped.
+        RoundError: The run diverged, a round had too few replies, or too many were skipped.
         ComladError: With engine="processes", a process failed for any reason.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')

@@ -9,7 +9,7 @@ from cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
 
 import comlad
 from comlad.errors import RoundError
-from comlad.runs import made_no_step
+from comlad.runs import skipped_too_many
 from comlad_lab.cli import main
 
 pytestmark = pytest.mark.integration
@@ -76,7 +76,22 @@ def test_a_study_has_the_numbers(tmp_path: Path, engine: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "rest", [{}, {"skipped": {"rounds": 9}}, {"skipped": {"rounds": 10}, "stopped": "by SIGTERM"}]
+    ("skipped", "max_skipped", "fails"),
+    [
+        (0, 0.0, False),
+        (1, 0.0, True),
+        (2, 0.2, False),
+        (3, 0.2, True),
+        (9, 1, False),
+        (10, 1, True),
+    ],
 )
-def test_one_step_is_enough_and_a_stopped_run_keeps_its_reason(rest: dict[str, Any]) -> None:
-    assert not made_no_step({"rounds": 10, **rest})
+def test_the_share_of_skipped_rounds_decides(skipped: int, max_skipped: float, fails: bool) -> None:
+    summary = {
+        "experiment": {"devices": {"max_skipped": max_skipped}},
+        "rounds": 10,
+        "skipped": {"rounds": skipped},
+    }
+
+    assert skipped_too_many(summary) is fails
+    assert not skipped_too_many(summary | {"stopped": "by SIGTERM"})  # it keeps its reason

@@ -29,7 +29,7 @@ from comlad.runs._metrics import (
     metrics_to_json,
     site_metrics,
 )
-from comlad.runs._reader import RunReader, check_steps, made_no_step, read_summary, reading
+from comlad.runs._reader import RunReader, check_steps, read_summary, reading, skipped_too_many
 from comlad.runs._records import (
     AuditRecord,
     Finding,
@@ -77,7 +77,6 @@ __all__ = [
     "describe_metrics",
     "device_table",
     "finite",
-    "made_no_step",
     "measure_replies",
     "metrics_from_json",
     "metrics_to_json",
@@ -88,5 +87,6 @@ __all__ = [
     "readable_bytes",
     "reading",
     "site_metrics",
+    "skipped_too_many",
     "staleness_advice",
 ]

@@ -1,6 +1,7 @@
 """Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -143,17 +144,39 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     return summary
 
 
-def made_no_step(summary: Mapping[str, Any]) -> bool:
-    """Return True if a run reached its last round but skipped every round."""
+def skipped_too_many(summary: Mapping[str, Any]) -> bool:
+    """Return True if a complete run skipped all rounds, or more than [devices] max_skipped."""
     skipped = summary.get("skipped", {}).get("rounds")
-    return "stopped" not in summary and skipped == summary["rounds"]
+    if not skipped or "stopped" in summary:
+        return False
+    rounds = summary["rounds"]
+    return bool(skipped == rounds or skipped > _max_skipped(summary) * rounds)
 
 
 def check_steps(summary: Mapping[str, Any]) -> None:
-    """Raise RoundError if a run made no step. Studies treat such a run as an ordinary result."""
-    if made_no_step(summary):
-        message = "every round was skipped, so the model is untrained"
-        raise RoundError(f"{message}: {summary['skipped']['last']}", code="too-few-replies")
+    """Raise RoundError if a run skipped too many rounds. To studies, it is an ordinary result."""
+    if not skipped_too_many(summary):
+        return
+    skipped = summary["skipped"]["rounds"]
+    cause = summary["skipped"]["last"]
+    if skipped == summary["rounds"]:
+        message = f"every round was skipped, so the model is untrained: {cause}"
+        raise RoundError(message, code="too-few-replies")
+
+    limit = _max_skipped(summary)
+    fix = "fix the cause and start a new run"
+    if limit > 0:
+        fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
+    message = (
+        f"{skipped} of {summary['rounds']} rounds were skipped, more than [devices] max_skipped = "
+        f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
+    )
+    raise RoundError(message, code="too-few-replies")
+
+
+def _max_skipped(summary: Mapping[str, Any]) -> float:
+    """[devices] max_skipped; 1 for the results of versions without that key."""
+    return float(summary["experiment"]["devices"].get("max_skipped", 1))
 
 
 @contextmanager

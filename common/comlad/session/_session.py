@@ -159,7 +159,6 @@ class Session:
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
         self.plans: Plans = {}  # the plans that busy devices were sent
         self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
-        self._check_skipped_rounds()
 
     @property
     def rounds(self) -> int:
@@ -396,20 +395,9 @@ class Session:
             self._recorded = self._capture(self.state, self._latest.samples)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
-        self._check_skipped_rounds()
         if self.failure is None and self._stops_early and self.state.round == record.round + 1:
             return replace(record, stops_early=True)
         return record
-
-    def _check_skipped_rounds(self) -> None:
-        """Fail a run that is over if too many of its rounds left the model unchanged."""
-        totals = self.totals
-        limit = self.coordinator.devices.max_skipped
-        is_complete = self.failure is None and self.is_over and totals.rounds == self.state.round
-        if is_complete and totals.skipped > limit * totals.rounds:
-            fix = "fix the cause and resume with more rounds, or raise [devices] max_skipped"
-            reason = f"{_describe_skipped(totals)}; {fix} from {limit:g}"
-            self.failure = RoundError(reason, code="too-few-replies")
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
@@ -454,7 +442,7 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
-        if totals.skipped and self.failure is None:
+        if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
         monitored = self._job.evaluation.monitored
         if self.failure is not None:
