@@ -28,7 +28,7 @@ from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.process.watchdog import watchdog
 from comlad.rounds import process_groups
-from comlad.runs import RunReader, skipped_too_many
+from comlad.runs import RunReader, read_summary, skipped_too_many
 from comlad_deploy import _subprocesses
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
@@ -233,7 +233,6 @@ class _Cluster:
 
     async def follow(self, rounds: int) -> None:
         """Pass on the server's events until the run ends or a process fails."""
-        summary = self._directory / "summary.json"
         events = asyncio.create_task(self._pass_events(rounds))
         failure = asyncio.create_task(self._first_failure())
         try:
@@ -244,10 +243,11 @@ class _Cluster:
 
             # The server writes the summary before it closes the streams, which can make devices
             # fail. So once there is a summary, only the server's exit status counts.
-            if not events.done() and not summary.exists():
+            if not events.done() and read_summary(self._directory) is None:
                 _raise_if_failed(failure.result())
             await events
-            if summary.exists() and skipped_too_many(_read_summary(self._directory)):
+            summary = read_summary(self._directory)
+            if summary is not None and skipped_too_many(summary):
                 await self._server_exit  # its status is 1, but the results are complete
             else:
                 await self._check_server()
@@ -268,7 +268,7 @@ class _Cluster:
             if device.script and device.ids[0] in received:
                 await asyncio.wait([process_exit])
             elif device.script and not process_exit.done():
-                fix = "if its script needs more time, increase devices.final_wait_s"
+                fix = "if its script needs more time, see devices.always_await and final_wait_s"
                 logger.warning("stopping %s, which has not finished; %s", _name(device.ids), fix)
 
     async def end(self) -> None:
@@ -326,7 +326,7 @@ class _Cluster:
         if reason is None and self._has_started:
             return None
 
-        is_running = self._has_started and not (self._directory / "summary.json").exists()
+        is_running = self._has_started and read_summary(self._directory) is None
         # A failed attack must end the run, which would otherwise appear to withstand it.
         status = process.returncode or 0
         has_script_left = has_script and (status == SCRIPT_FAILED or status < 0)

@@ -23,6 +23,7 @@ from comlad.model_files import EXPORTED, write_model_directory
 from comlad.problems import Arrays
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, Welcome, decode_dataset, decode_final_model, encode_report
+from comlad_device._pending_reply import show_work
 from comlad_device._rpc import TrainStream, fetch_dataset
 
 logger = logging.getLogger(__name__)
@@ -220,9 +221,11 @@ class FinalModelRequest:
         if offer != self._reported:
             digest = DatasetDigest(offer.size, offer.sha256)
             arrays = await self._download.get(stream.channel, stream.token, digest)
-            self._report = await asyncio.to_thread(
-                self._save_and_evaluate, offer.rounds, arrays, welcome, local
+            evaluation = asyncio.get_running_loop().run_in_executor(
+                None, self._save_and_evaluate, offer.rounds, arrays, welcome, local
             )
+            await show_work(stream, evaluation)
+            self._report = await evaluation  # even if the stream has ended, for the next one
             self._reported = offer
         self.rounds = offer.rounds
         await stream.write([self._report])

@@ -36,6 +36,18 @@ _LONG_COMPUTATION_S = 0.5
 _WORKING_S = 10.0  # the interval between Working messages
 
 
+async def show_work(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
+    """Send Working messages until a computation is done; return False if the stream ends first."""
+    while not computation.done():
+        events: list[asyncio.Future[Any]] = [computation, stream.ended]
+        await asyncio.wait(events, timeout=_WORKING_S, return_when=asyncio.FIRST_COMPLETED)
+        if stream.ended.done():
+            return False
+        if not computation.done():
+            await stream.write([WORKING])
+    return True
+
+
 class _StartedReply(NamedTuple):
     assignment: Assignment
     computation: asyncio.Future[Computed]
@@ -84,13 +96,8 @@ class PendingReply:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
         assert self._reply is not None
         assignment, computation = self._reply
-        while not computation.done():
-            events: list[asyncio.Future[Any]] = [computation, stream.ended]
-            await asyncio.wait(events, timeout=_WORKING_S, return_when=asyncio.FIRST_COMPLETED)
-            if stream.ended.done():
-                return
-            if not computation.done():
-                await stream.write([WORKING])
+        if not await show_work(stream, computation):
+            return
 
         if computation.exception() is not None:
             self._reply = None  # so that `discard` does not raise it again

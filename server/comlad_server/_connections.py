@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence, Set
-from contextlib import suppress
 from itertools import islice
 
 from comlad.config import PeerIdentity
@@ -41,8 +40,6 @@ _SUSPENSION_S = 1.0, 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS = 8
 _JOIN_PERIOD_S = 1.0
-# The time for which the summary waits if all devices that need the final model are disconnected.
-_RETURN_S = 5.0
 
 
 class Connections:
@@ -56,7 +53,7 @@ class Connections:
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
-        self.final = FinalModelSender()
+        self.final = FinalModelSender(coordinator)
         self.unnotified = UnnotifiedDevices(observe)
         self.slow = SlowDevices(coordinator.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)
@@ -80,6 +77,8 @@ class Connections:
     def receive(self, stream: Stream, data: bytes) -> None:
         """Pass a message to the open round; raises MessageError if the stream must be cut off."""
         if self.run_is_over:
+            if data == WORKING and self.final.is_due(stream):
+                self.dispatcher.handle(events.Working(stream.devices))
             return
         owed = self.dispatcher.owed_by(stream.devices)
         if owed is not None and data == WORKING:  # not counted, since it depends on timing
@@ -188,9 +187,6 @@ class Connections:
         self.streams[stream.token] = stream
         if self.traffic.links is not None:
             self.traffic.links.add(stream)
-        self.final.joined(stream)
-        if self.final.is_due(stream):
-            self._changed.set()
         return self.dispatcher.joined(stream)
 
     def set_counts(self, devices: Sequence[int], claims: ReadyClaims) -> None:
@@ -219,7 +215,7 @@ class Connections:
             raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
         stream.last_reported = round
         if self.final.confirm(stream, round, reports):
-            self._changed.set()
+            self.dispatcher.handle(events.Confirmed(stream.devices))
             if self.unnotified.finished is not None:
                 self.unnotified.tell_later(stream)
         elif self._open is not None and not self.run_is_over:
@@ -370,17 +366,15 @@ class Connections:
         for stream in self.streams.values():
             stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
-    async def deliver_final_model(self, seconds: float) -> None:
-        """Offer the final model, and wait up to `seconds` for the devices that asked for it."""
+    def offer_final_model(self) -> None:
+        """Announce the published model to the devices that have asked for it."""
         for stream in self.ready:
             self.final.offer(stream)
-        end = limit = time.monotonic() + seconds
-        with suppress(RoundError):  # the server is being stopped
-            while self.final.pending and self._stop_reason is None:
-                are_gone = self.final.pending.isdisjoint(self._by_device)
-                end = min(end, time.monotonic() + _RETURN_S) if are_gone else limit
-                if not await self.wait_for_change(end - time.monotonic()):
-                    break
+        self.dispatcher.handle(events.Published())
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._stop_reason is not None
 
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""

@@ -130,11 +130,11 @@ class Dispatcher:
         process = stream.devices
         traffic = self._owed.get(process)
         if traffic is None or self.opened is None:
-            self.handle(events.Joined(process))
+            self.handle(events.Joined(process, wants_model=stream.wants_model))
             return None
 
         is_returning = is_same_key(stream.process_key, traffic.process_key)
-        actions = self.handle(events.Joined(process, is_returning))
+        actions = self.handle(events.Joined(process, is_returning, stream.wants_model))
         if events.OfferResume(process) not in actions:
             return None
         return pb.Resume(plan_id=traffic.plan_id, offset=self._uploads.received(process))

@@ -1,6 +1,9 @@
 """The end of a run: deliver the final model, and tell the devices that the run is over.
 
 A device that misses the end, because it is disconnected or far behind, would wait forever.
+
+The coordinator limits the wait for the final model. Every later wait has a fixed limit, so that no
+device can keep the server from exiting.
 """
 
 import asyncio
@@ -9,6 +12,7 @@ from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Any
 
+from comlad.coordinator import Coordinator, events
 from comlad.estimators import Vector
 from comlad.experiment import Prepared
 from comlad.prediction import describe_model
@@ -28,18 +32,11 @@ _POLL_S = 0.05
 class FinalModelSender:
     """The final model, for the device processes that ask for it."""
 
-    def __init__(self) -> None:
-        self.pending: set[int] = set()  # devices that have asked for it, but not confirmed it
+    def __init__(self, coordinator: Coordinator) -> None:
         self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
-        self._received: set[int] = set()
+        self._coordinator = coordinator
         self._rounds = -1
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
-
-    def joined(self, stream: Stream) -> None:
-        """Record whether the process of a new stream wants the model."""
-        self.pending.difference_update(stream.devices)
-        if stream.wants_model:
-            self.pending.update(stream.devices)
 
     def publish(self, prepared: Prepared, rounds: int, model: Vector, buffers: Vector) -> None:
         """Make the model available. It is encoded only if a process asks for it."""
@@ -69,27 +66,38 @@ class FinalModelSender:
             announcement, _, _ = self._encode()
             stream.send(announcement)
 
+    def measure(self, streams: Collection[Stream]) -> events.Measured:
+        """The traffic of the streams that are due. Twice the model's size counts as progress."""
+        assert self._encode is not None
+        _, digest, _ = self._encode()
+        transfers = {
+            stream.devices: events.Transfer(stream.transferred(), max_bytes=2 * digest.size)
+            for stream in streams
+            if self.is_due(stream)
+        }
+        return events.Measured(transfers)
+
     def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
         """Receive a Report, and return True if it confirms the model."""
         if not self.is_due(stream) or round != self._rounds:
             return False
 
         stream.wants_model = False
-        self.pending.difference_update(stream.devices)
-        self._received.update(stream.devices)
         self.reports = {**reports, **self.reports}  # a device's first report counts
         return True
 
     def summary(self) -> dict[str, Any]:
         """The key `final_model` of summary.json; empty if no device asked for the model."""
-        if self._encode is None or not (self._received or self.pending):
+        received = self._coordinator.final_received
+        missing = self._coordinator.final_missing
+        if self._encode is None or not (received or missing):
             return {}
         _, digest, _ = self._encode()
         return {
             "final_model": {
                 "bytes": digest.size,
-                "received": sorted(self._received),
-                "missing": sorted(self.pending),
+                "received": sorted(received),
+                "missing": sorted(missing),
             }
         }
 

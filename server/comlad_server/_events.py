@@ -84,6 +84,8 @@ _WARNINGS = {
     "rollback": "{reason}",
     "repeated": "{reason}; the round stays open for {devices}",
     "warning": "{reason}",
+    "undelivered": "{devices} did not confirm the final model; a slow device gets more time with "
+    "[devices] always_await and final_wait_s",
     "stopping": "stopping: {reason}",
     "stopped": "the run ended early: {reason}",
     "already_finished": "the run in {directory} has already finished; keeping its results",

@@ -165,10 +165,14 @@ class TrainingService:
             reason = f"the offset {offset} exceeds the dataset's size of {digest.size} bytes"
             raise MessageError(reason, key="offset", code="wrong-size")
 
+        async def write(chunk: bytes, _: int) -> None:
+            await context.write(chunk)
+            stream.message_bytes += len(chunk)
+
         await self._downloads.send(
             stream,
             chunks=lambda: (cached or self._dataset(subsets)).chunks(offset),
-            write=lambda chunk, _: context.write(chunk),
+            write=write,
             dataset=range(offset, digest.size),
         )
 

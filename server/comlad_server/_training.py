@@ -25,9 +25,6 @@ from comlad_server._waiting import Waiter
 from comlad_server.checkpoints import Checkpoints
 from comlad_server.result_files import Results, versions, write_experiment_file
 
-# The default of [devices] final_wait_s.
-_FINAL_WAIT_S = 600.0
-
 
 class TrainingRun:
     """Runs an experiment; raises ConfigError if the checkpoint that it resumes does not fit."""
@@ -188,11 +185,17 @@ class TrainingRun:
             hook.stop()
         connections.run_is_over = True
         connections.close()
+        write = self._results.finish_run
         try:
             await self._recorder.record_all()
             seconds = totals.seconds
             await self._recorder.save_last()
-            if session.failure is None and await self._deliver_final_model():
+            if self._publish_final_model():
+                # Devices can prolong the delivery, so the results must not depend on its end.
+                provisional = self._summary(transport, seconds) | {"provisional": True}
+                self._results.finish_run(self._prepared, session, provisional)
+                write = self._results.update_run
+                await self._deliver_final_model()
                 ended = time.monotonic()
             # Stop the transfers of the last round, so that the summary has all of their bytes.
             for stream in connections.ready:
@@ -202,6 +205,15 @@ class TrainingRun:
             await connections.traffic.settle(ended, is_interrupted=is_interrupted)
         finally:
             connections.traffic.close(connections.ready, totals.unfinished)
+
+        summary = self._summary(transport, seconds)
+        write(self._prepared, session, summary)
+        return summary
+
+    def _summary(self, transport: str, seconds: float) -> dict[str, Any]:
+        session = self._session
+        connections = self.connections
+        totals = self._results.totals
         unfinished = totals.unfinished.bytes_to_json()
         summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
         summary |= {"transport": transport} | totals.summary() | connections.final.summary()
@@ -212,21 +224,25 @@ class TrainingRun:
             slow.append(connections.slow.describe_delay(delayed))
         if warnings := [*slow, *connections.traffic.congestion.warnings]:
             summary["warnings"] = [*warnings, *summary.get("warnings", ())]
-        self._results.finish_run(self._prepared, session, summary)
         return summary
 
-    async def _deliver_final_model(self) -> bool:
-        """Send the final model and collect its metrics; return True if any device wanted it."""
+    def _publish_final_model(self) -> bool:
+        """Publish the model of a successful run; return True if any device has asked for it."""
         session = self._session
-        connections = self.connections
+        if session.failure is not None:
+            return False
         final = self.connections.final
         recorded = session.recorded_state
         final.publish(self._prepared, session.state.round, recorded.model, recorded.buffers)
-        if not final.pending:
-            return False
-        connections.emit("delivering", devices=sorted(final.pending))
-        await connections.deliver_final_model(
-            session.coordinator.devices.final_wait_s or _FINAL_WAIT_S
-        )
-        session.add_final_reports(final.reports, final.pending.union(session.coordinator.absent()))
-        return True
+        return bool(session.coordinator.final_missing)
+
+    async def _deliver_final_model(self) -> None:
+        """Send the final model, and collect the devices' metrics of it."""
+        connections = self.connections
+        coordinator = self._session.coordinator
+        connections.offer_final_model()
+        await self._waiter.wait_for_final_model()
+
+        if missing := sorted(coordinator.final_missing):
+            connections.emit("undelivered", devices=missing)
+        self._session.add_final_reports(connections.final.reports, missing + coordinator.absent())

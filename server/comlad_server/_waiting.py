@@ -1,7 +1,8 @@
-"""Wait until the coordinator lets a round open or close, and log its notices."""
+"""Wait until the coordinator lets the run proceed, and log its notices."""
 
 import math
 import time
+from contextlib import suppress
 
 from comlad.coordinator import Action, events
 from comlad.errors import RoundError
@@ -13,7 +14,7 @@ _MEASURE_S = 1.0
 
 
 class Waiter:
-    """Sends the coordinator its ticks. All methods raise RoundError if the run must stop."""
+    """Sends the coordinator its ticks. Raises RoundError if the run must stop."""
 
     def __init__(self, connections: Connections, recorder: Recorder) -> None:
         self._connections = connections
@@ -21,13 +22,14 @@ class Waiter:
         self._recorder = recorder
 
     def may_proceed(self) -> bool:
-        """Return True if the next round may open now, or the open round may close."""
+        """Return True if a round may now open or close, or the run may finish."""
         actions = self._connections.dispatcher.handle(events.Tick())
         for action in actions:
             if isinstance(action, events.Stop):
                 raise action.error
             self._log(action)
-        return any(isinstance(action, events.MayOpen | events.MayClose) for action in actions)
+        permissions = events.MayOpen | events.MayClose | events.MayFinish
+        return any(isinstance(action, permissions) for action in actions)
 
     async def wait(self) -> bool:
         """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
@@ -47,6 +49,18 @@ class Waiter:
         while not self.may_proceed():
             self._check_capacity(max_connections)
             await self._sleep()
+
+    async def wait_for_final_model(self) -> None:
+        """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
+        connections = self._connections
+        next_measurement = time.monotonic()
+        with suppress(RoundError):
+            while not connections.is_stopped and not self.may_proceed():
+                await self._sleep(until=next_measurement)
+                if time.monotonic() >= next_measurement:
+                    measured = connections.final.measure(connections.streams.values())
+                    connections.dispatcher.handle(measured)
+                    next_measurement = time.monotonic() + _MEASURE_S
 
     async def _sleep(self, until: float = math.inf) -> None:
         """Wait for a change, but no longer than the coordinator or the caller allows."""
@@ -80,6 +94,8 @@ class Waiter:
                 self._log_missed_deadline(action)
             case events.Extended(round, devices, reason, left):
                 connections.emit("repeated", round=round, devices=devices, reason=reason, left=left)
+            case events.Delivering(devices):
+                connections.emit("delivering", devices=devices)
             case events.Delayed():
                 connections.warn([connections.slow.describe_delay(action)])
 

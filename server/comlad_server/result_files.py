@@ -77,6 +77,7 @@ class Results(AbstractContextManager["Results"]):
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.totals = ServerTotals(experiment.devices.count)
+        self._best_rounds: int | None = None  # of the model in best/
 
         with writing(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
@@ -138,17 +139,10 @@ class Results(AbstractContextManager["Results"]):
         os.fsync(self._rounds.fileno())
 
     def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
-        """Write the models, and summary.json last: its presence marks the results as complete."""
-        problem = prepared.experiment.problem
-        objective = prepared.objective
-        best = session.best
-        if best is not None:
-            with _exporting(self.directory / BEST) as draft:
-                description = describe_model(prepared, best.model)
-                write_model_directory(
-                    draft, problem, objective, best.model, best.buffers, description=description
-                )
+        """Write the models, and summary.json last: its presence marks the models as complete."""
+        self._write_best(prepared, session)
 
+        objective = prepared.objective
         model = session.recorded_state.model
         buffers = session.recorded_state.buffers
         description = describe_model(prepared, model)
@@ -167,6 +161,27 @@ class Results(AbstractContextManager["Results"]):
             _write_json(self.directory / "model.json", description)
         if summary:
             _write_json(self.directory / "summary.json", summary)
+
+    def update_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
+        """After `finish_run`, rewrite the files that reports on the final model can change."""
+        self._write_best(prepared, session)
+        _write_json(self.directory / "summary.json", summary)
+
+    def _write_best(self, prepared: Prepared, session: Session) -> None:
+        """Write the best model, unless there is none or it has already been written."""
+        best = session.best
+        if best is None or best.rounds == self._best_rounds:
+            return
+        with _exporting(self.directory / BEST) as draft:
+            write_model_directory(
+                draft,
+                prepared.experiment.problem,
+                prepared.objective,
+                best.model,
+                best.buffers,
+                description=describe_model(prepared, best.model),
+            )
+        self._best_rounds = best.rounds
 
     def _restore_totals(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""
@@ -268,6 +283,7 @@ def _exporting(path: Path) -> Iterator[Path]:
         names += [str(file.relative_to(draft)) for file in draft.rglob("*")]
         (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
 
+        _remove_export(path)
         if path.exists():  # it contains unrelated files
             candidates = (path.with_suffix(f".orig-{number}") for number in count(1))
             backup = next(candidate for candidate in candidates if not candidate.exists())

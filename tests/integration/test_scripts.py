@@ -313,7 +313,8 @@ def test_does_not_wait_for_a_child_that_outlives_its_script() -> None:
 def test_ends_a_run_that_has_continued_without_a_blocked_script() -> None:
     devices = {"max_staleness": 100, "final_wait_s": 5.0}
 
-    done = run(experiment("wait:1:0", count=2, devices=devices), "processes")
+    # The grace period begins only once a majority has replied, which takes three devices.
+    done = run(experiment("wait:1:0", count=3, devices=devices), "processes")
 
     assert done.returncode == 0, done.stderr
     assert "stopping device 1" in done.stderr

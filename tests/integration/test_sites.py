@@ -243,3 +243,17 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
 
     assert offsets == [0, 100]
     assert summary["sites"]["rounds"] == 2
+
+
+def test_the_final_reports_replace_the_best_model_that_was_written_before_them(
+    data: str, tmp_path: Path
+) -> None:
+    evaluation = {"every": 1, "minimize": "site_loss"}
+    prepared = reporting(data, rounds=2, evaluation=evaluation, step={"learning_rate": 0.01})
+    out = tmp_path / "out"
+
+    summary = run_on_loopback(prepared, out)
+
+    assert summary["best"]["rounds"] == 2
+    assert (out / "best/model.npy").read_bytes() == (out / "model.npy").read_bytes()
+    assert not list(out.glob("best.*"))

@@ -10,12 +10,14 @@ A driver passes events and the current time to it, and performs the actions that
         ...                     # pass on events until coordinator.next_wakeup()
     tally = coordinator.close()
 
+After the last round, a server sends `Published`, and waits in the same way for `MayFinish`.
+
 The gRPC server and the in-process engine are such drivers. Everybody else may read the `Cohort` and
 the `Roster`, and changes them only by sending an event.
 
 Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
-weights), `_closing.py` (deadlines), `_stragglers.py` and `_start.py`. They keep the promises in
-docs/concepts/threat-model.md.
+weights), `_closing.py` (deadlines), `_stragglers.py`, `_start.py` and `_final.py`. They keep the
+promises in docs/concepts/threat-model.md.
 """
 
 from comlad.coordinator import events

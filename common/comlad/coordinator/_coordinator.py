@@ -14,6 +14,7 @@ from comlad.coordinator import events
 from comlad.coordinator._closing import RoundWait
 from comlad.coordinator._cohort import NO_CACHE, CacheView, Cohort, DeviceStatus, MutableCohort
 from comlad.coordinator._exchanges import SILENCE_S, Exchange, Exchanges, Progress
+from comlad.coordinator._final import FinalWait
 from comlad.coordinator._roster import Ban, MutableRoster, Roster
 from comlad.coordinator._settings import SHORTEST_DEADLINE_S, Devices, draw_participants
 from comlad.coordinator._start import StartPolicy
@@ -46,6 +47,7 @@ class Coordinator:
         self._roster = MutableRoster(samples or {})
         self._exchanges = Exchanges()
         self._stragglers = Stragglers(policy.devices)
+        self._final = FinalWait(policy.devices, self._stragglers.delays)
         self._evictions: set[tuple[int, int]] = set()  # pairs of a device and a round
         self._pending: dict[int, int] = {}  # between rounds: `Cohort.pending`, kept up to date
 
@@ -76,6 +78,8 @@ class Coordinator:
 
     def next_wakeup(self) -> float:
         """The time at which the driver must send a `Tick` at the latest; it may be infinite."""
+        if self._final.has_begun:
+            return self._final.wakeup
         if self._wait is None:
             return self._wakeup
         return min(self._wait.wakeup, self._next_notice or math.inf)
@@ -175,6 +179,16 @@ class Coordinator:
         """True once enough devices have replied to fix the length of the grace period."""
         return self._stragglers.grace.seconds < math.inf
 
+    @property
+    def final_missing(self) -> Set[int]:
+        """The devices that have asked for the final model, and have not confirmed it."""
+        return self._final.missing
+
+    @property
+    def final_received(self) -> Set[int]:
+        """The devices that have confirmed the final model."""
+        return self._final.received
+
     def absent(self) -> list[int]:
         """The ascending ids of the devices that are neither connected nor excluded."""
         if len(self._exchanges.connected) == self.devices.count:  # as in most rounds
@@ -213,6 +227,9 @@ class Coordinator:
     # The decisions.
 
     def _tick(self) -> list[Action]:
+        if self._final.has_begun:
+            return self._final.review(self._now)
+
         wait = self._wait
         if wait is None:
             return self._review_opening()
@@ -283,7 +300,8 @@ class Coordinator:
                 return self._replied(processes)
             case events.Planned():
                 return self._planned()
-            case events.Joined(process, is_returning):
+            case events.Joined(process, is_returning, wants_model):
+                self._final.joined(process, wants_model, self._now)
                 return self._joined(process, is_returning)
             case events.Ready():
                 return self._ready(event)
@@ -299,6 +317,14 @@ class Coordinator:
         match event:
             case events.Left(process):
                 self._left(process)
+            case events.Published():
+                self._final.begin(self._now)
+            case events.Confirmed(process):
+                self._final.confirmed(process, self._now)
+            case events.Measured(transfers) if self._final.has_begun:
+                self._final.measure(transfers, self._now)
+            case events.Working(process) if self._final.has_begun:
+                self._final.work(process, self._now)
             case events.Measured(transfers):
                 if self._wait is not None:
                     self._wait.measure(transfers, self._now)
@@ -454,6 +480,7 @@ class Coordinator:
         return actions
 
     def _left(self, process: Process) -> None:
+        self._final.left(process, self._now)
         self._exchanges.disconnect(process)
         if (exchange := self._exchanges.owed.get(process)) is not None:
             exchange.disconnect(self._now)
@@ -461,6 +488,7 @@ class Coordinator:
             self._wait.left(process, self._now)
 
     def _dismiss(self, devices: Collection[int]) -> list[Action]:
+        self._final.left(devices, self._now)
         self._exchanges.disconnect(devices)
         self._release(devices)
         return [self._abandon(exchange) for exchange in self._exchanges.of(devices)]

@@ -51,7 +51,8 @@ class Devices(Validated):
         max_skipped: The largest fraction of the rounds that may leave the model unchanged. A run
             with more skipped rounds ends with an error.
         final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
-            final model (default: 600).
+            final model (default: 600). As in a round, a device is awaited only while it makes
+            progress.
         min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
             for a device that transfers a model, a reply or its dataset more slowly.
         quorum: The number of accepted replies that a round needs by its deadline (default: as many

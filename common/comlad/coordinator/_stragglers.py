@@ -115,6 +115,7 @@ class DelayAccount:
     """
 
     def __init__(self, factor: float | None) -> None:
+        self.latest_others_s = 0.0  # in the latest round
         self._factor = factor
         self._others_s = 0.0
         self._delay_s = 0.0
@@ -123,6 +124,7 @@ class DelayAccount:
 
     def add_others(self, seconds: float) -> None:
         """Add the time that the other devices needed in the open round."""
+        self.latest_others_s = seconds
         self._others_s += seconds
 
     @property

@@ -22,10 +22,12 @@ class Joined:
     """A process has opened a stream, which replaces any earlier stream of its devices.
 
     `is_returning` is true if it has proven that it is the process that was sent their last round.
+    `wants_model` is true if it asks for the final model.
     """
 
     process: Process
     is_returning: bool = False
+    wants_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,7 @@ class Transfer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The traffic of the processes that owe a reply. Drivers measure it every few seconds."""
+    """The traffic of the awaited processes. Drivers measure it every few seconds."""
 
     transfers: Mapping[Process, Transfer]
 
@@ -96,6 +98,13 @@ class Replied:
     """
 
     processes: Sequence[Process]
+
+
+@dataclass(frozen=True, slots=True)
+class Confirmed:
+    """A process has confirmed that it has the final model."""
+
+    process: Process
 
 
 # Events from the validation of replies.
@@ -220,6 +229,11 @@ class Planned:
 
 
 @dataclass(frozen=True, slots=True)
+class Published:
+    """The last round is over, and the final model is offered to the devices that want it."""
+
+
+@dataclass(frozen=True, slots=True)
 class Tick:
     """The driver is free to open or close a round. No other event leads to these decisions."""
 
@@ -234,6 +248,7 @@ Event = (
     | Declined
     | ReplyLost
     | Replied
+    | Confirmed
     | Accepted
     | Retracted
     | Rejected
@@ -249,6 +264,7 @@ Event = (
     | RolledBack
     | StalenessChanged
     | Planned
+    | Published
     | Tick
 )
 
@@ -295,6 +311,11 @@ class MayOpen:
 @dataclass(frozen=True, slots=True)
 class MayClose:
     """Call `Coordinator.close`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MayFinish:
+    """Stop waiting for devices to confirm the final model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,5 +374,12 @@ class Delayed:
     others_s: float
 
 
-Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Delayed
-Action = Send | OfferResume | Resume | Abandon | MayOpen | MayClose | Stop | Notice
+@dataclass(frozen=True, slots=True)
+class Delivering:
+    """The run waits for these devices to confirm the final model."""
+
+    devices: list[int]
+
+
+Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Delayed | Delivering
+Action = Send | OfferResume | Resume | Abandon | MayOpen | MayClose | MayFinish | Stop | Notice

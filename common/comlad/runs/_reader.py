@@ -21,7 +21,7 @@ class RunReader:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
-        self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it exists
+        self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it is final
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
@@ -106,7 +106,7 @@ class RunReader:
     def ended(self) -> dict[str, Any]:
         """The contents of summary.json; raises ConfigError if the run has not ended."""
         if self.summary is None:
-            message = f"{self.directory} has no summary.json yet; wait until the run has ended"
+            message = f"{self.directory} has no final summary.json; wait until the run has ended"
             raise ConfigError(message, code="missing")
         return self.summary
 
@@ -129,10 +129,24 @@ class RunReader:
 def read_summary(directory: Path) -> dict[str, Any] | None:
     """The contents of a run's summary.json; None if the run has not ended.
 
+    A server writes a provisional summary before it delivers the final model. Such a summary counts
+    only if the server was killed, because it is otherwise about to be replaced.
+
     Raises:
         ConfigError: The file is invalid, or has a key that has been renamed.
     """
     file = directory / "summary.json"
+    summary = _parse_summary(file)
+    if summary is None or not summary.get("provisional"):
+        return summary
+
+    rounds_file = directory / "rounds.jsonl"
+    if rounds_file.exists() and _is_locked(rounds_file):
+        return None
+    return _parse_summary(file)  # the server may have replaced it just before it unlocked
+
+
+def _parse_summary(file: Path) -> dict[str, Any] | None:
     with reading(file):
         try:
             summary = dict(json.loads(file.read_text("utf-8")))

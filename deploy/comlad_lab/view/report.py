@@ -15,7 +15,15 @@ from rich.console import Console
 from comlad.config import require
 from comlad.errors import ComladError, ConfigError
 from comlad.files import write_file
-from comlad.runs import RoundRecord, RunReader, RunStatus, device_table, printable, reading
+from comlad.runs import (
+    RoundRecord,
+    RunReader,
+    RunStatus,
+    device_table,
+    printable,
+    read_summary,
+    reading,
+)
 from comlad_lab.replay import replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
@@ -86,7 +94,7 @@ def report(
 
 def _wait_for_run(directory: Path, seconds: float) -> RunReader:
     deadline = time.monotonic() + seconds
-    while not (directory / "summary.json").exists() and time.monotonic() < deadline:
+    while read_summary(directory) is None and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     if not (directory / "rounds.jsonl").exists():
         message = f"{directory} is not a run directory: it has no rounds.jsonl"

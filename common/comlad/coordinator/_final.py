@@ -1,0 +1,165 @@
+"""The policy that decides how long a run waits for devices to confirm its final model.
+
+The wait ends after [devices] final_wait_s at the latest. Until then, a device that has asked for
+the model is awaited while it makes progress, as in a round (see `_exchanges.py`):
+
+- It may be silent for 60 s, or disconnected for 5 s.
+- Its download counts if it reaches [devices] min_bytes_per_s.
+- Its computation counts for up to ten times a typical duration that attackers cannot increase.
+- The wait for the f slowest devices is limited by [devices] wait_budget.
+
+The last two limits do not apply if f is 0, or to the devices in [devices] always_await.
+
+All timers start with the wait, so that attackers gain nothing by joining one after another.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Set
+
+from comlad.coordinator._exchanges import Progress
+from comlad.coordinator._settings import Devices
+from comlad.coordinator._stragglers import DelayAccount
+from comlad.coordinator.events import Action, Delivering, MayFinish, Process, Transfer
+
+# The default of [devices] final_wait_s.
+_LONGEST_WAIT_S = 600.0
+# The time for which a disconnected device is awaited.
+_RETURN_S = 5.0
+# The interval between notices about the awaited devices.
+_NOTICE_S = 30.0
+
+
+class FinalWait:
+    """The devices that want the final model, and the wait for them from `begin` on.
+
+    Attributes:
+        missing: The devices that have asked for the model, and have not confirmed it.
+        wakeup: The time of the next `review`.
+    """
+
+    def __init__(self, devices: Devices, delays: DelayAccount) -> None:
+        self.missing: set[int] = set()
+        self.wakeup = math.inf
+        self._devices = devices
+        self._delays = delays
+        self._began_at: float | None = None
+        self._confirmed_s: dict[int, float] = {}  # the time that each device needed
+        self._left_at: dict[int, float] = {}  # of the missing devices that are disconnected
+        self._progress: dict[int, Progress] = {}
+        self._given_up: set[int] = set()  # devices that are never awaited again
+        self._round_s = 0.0  # the time that the last round needed without its slowest devices
+        self._budget_end: float | None = None
+        self._next_notice = -math.inf
+
+    @property
+    def has_begun(self) -> bool:
+        return self._began_at is not None
+
+    @property
+    def received(self) -> Set[int]:
+        """The devices that have confirmed the model."""
+        return self._confirmed_s.keys()
+
+    def begin(self, now: float) -> None:
+        self._began_at = now
+        self._round_s = self._delays.latest_others_s
+        self._left_at = dict.fromkeys(self._left_at, now)
+        self.wakeup = now
+
+    def review(self, now: float) -> list[Action]:
+        """Decide whether the wait ends now, and set `wakeup`."""
+        assert self._began_at is not None
+        end = self._began_at + (self._devices.final_wait_s or _LONGEST_WAIT_S)
+        expiries = self._expiries()
+        self._given_up.update(device for device in expiries if expiries[device] <= now)
+        for device in self._left_at.keys() & expiries.keys():
+            expiries[device] = min(expiries[device], self._left_at[device] + _RETURN_S)
+
+        awaited = sorted(device for device in expiries if expiries[device] > now)
+        if not awaited or now >= end:
+            self.wakeup = math.inf
+            return [MayFinish()]
+
+        actions: list[Action] = []
+        if now >= self._next_notice:
+            actions.append(Delivering(awaited))
+            self._next_notice = now + _NOTICE_S
+        self.wakeup = min(end, self._next_notice, *(expiries[device] for device in awaited))
+        if self._budget_end is None and len(awaited) <= self._devices.tolerated:
+            self._delays.add_others(now - self._began_at)
+            self._budget_end = now + self._delays.budget_s
+            self.wakeup = now
+        return actions
+
+    def joined(self, process: Process, wants_model: bool, now: float) -> None:
+        """Note whether the latest stream of these devices asks for the model."""
+        self._forget(process)
+        if wants_model:
+            self.missing.update(device for device in process if device not in self._confirmed_s)
+        self.wakeup = now
+
+    def left(self, devices: Iterable[int], now: float) -> None:
+        for device in self.missing.intersection(devices):
+            self._left_at.setdefault(device, now)
+        self.wakeup = now
+
+    def confirmed(self, process: Process, now: float) -> None:
+        """Note a confirmation. Only the first one of a device counts."""
+        seconds = 0.0 if self._began_at is None else now - self._began_at
+        for device in process:
+            self._confirmed_s.setdefault(device, seconds)
+        self._forget(process)
+        self.wakeup = now
+
+    def work(self, process: Process, now: float) -> None:
+        """Credit the claim that a process is still evaluating the model."""
+        for device in self.missing.intersection(process):
+            self._progress_of(device).work(now)
+
+    def measure(self, transfers: Mapping[Process, Transfer], now: float) -> None:
+        """Credit the progress of the downloads."""
+        # Until half have confirmed, the server's own link may be the bottleneck.
+        sharing = len(transfers) if self._typical_s() == math.inf else 1
+        for process, transfer in transfers.items():
+            for device in self.missing.intersection(process):
+                self._progress_of(device).measure(transfer, now, sharing)
+
+    def _forget(self, process: Process) -> None:
+        self.missing.difference_update(process)
+        for device in process:
+            self._left_at.pop(device, None)
+
+    def _progress_of(self, device: int) -> Progress:
+        assert self._began_at is not None
+        if device not in self._progress:
+            self._progress[device] = Progress(self._began_at, self._devices.min_bytes_per_s)
+        return self._progress[device]
+
+    def _expiries(self) -> dict[int, float]:
+        """The time at which each remaining device is given up, unless it makes progress."""
+        devices = self._devices
+        # A straggler must finish its last round before it can take the model.
+        typical_s = max(self._typical_s(), self._round_s)
+        budget_end = math.inf if self._budget_end is None else self._budget_end
+
+        expiries = {}
+        for device in self.missing - self._given_up:
+            progress = self._progress_of(device)
+            if devices.tolerated == 0 or device in devices.always_await:
+                expiries[device] = progress.expires_at(math.inf)
+            else:
+                expiries[device] = min(progress.expires_at(typical_s), budget_end)
+        return expiries
+
+    def _typical_s(self) -> float:
+        """The median time that devices need for the model; infinite until it is known.
+
+        Attackers may be the majority of the devices that ask for the model, so this is never the
+        time of one of the f slowest. It is 0 if at most f devices have asked.
+        """
+        times = sorted(self._confirmed_s.values())
+        count = len(times) + len(self.missing.difference(self._given_up, self._left_at))
+        rank = min((count - 1) // 2, count - 1 - self._devices.tolerated)
+        if rank < 0:
+            return 0.0
+        return times[rank] if rank < len(times) else math.inf

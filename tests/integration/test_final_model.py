@@ -1,0 +1,126 @@
+"""The end of a run: the results do not wait for devices to confirm the final model."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Event
+from typing import Any
+
+import grpc
+import pytest
+from cluster import PATIENCE_S, devices, serving, summary_in, wait_until
+from loopback import loopback_server
+
+from comlad.coordinator import Coordinator, events
+from comlad.runs import read_summary
+from comlad.wire import ReadyClaims, encode_join, encode_ready
+from comlad_device import _pending_reply
+from comlad_device._client import Client
+from comlad_device._downloads import FinalModelRequest
+
+pytestmark = pytest.mark.integration
+
+
+def experiment(**devices: Any) -> dict[str, Any]:
+    return {
+        "name": "final",
+        "rounds": 2,
+        "devices": {"count": 5, "tolerate": 1, **devices},
+        "problem": {"kind": "linear-regression"},
+        "aggregator": {"kind": "median"},
+        "step": {"learning_rate": 1e-6},
+    }
+
+
+@contextmanager
+def silent_device(address: str, device: int) -> Iterator[None]:
+    """A device that asks for the final model, and then ignores all messages."""
+    outbox = SimpleQueue[bytes | None]()
+    outbox.put(encode_join((device,), b"", wants_model=True))
+    outbox.put(encode_ready(ReadyClaims()))
+    with grpc.insecure_channel(address) as channel:
+        train: Any = channel.stream_stream("/comlad.v1.TrainingService/Train")
+        call = train(iter(outbox.get, None))
+        try:
+            yield
+        finally:
+            outbox.put(None)
+            call.cancel()
+
+
+@pytest.mark.long
+def test_the_results_survive_a_kill_while_an_attacker_ignores_the_model(tmp_path: Path) -> None:
+    tables = experiment(grace=2.0)
+    with (
+        serving(tables, tmp_path) as server,
+        devices(server.address, "0-3"),
+        silent_device(server.address, 4),
+    ):
+        delivering = {"event": "delivering", "devices": [4]}
+        wait_until(lambda: delivering in server.events(), "the wait for device 4")
+        written = summary_in(server.out)
+        while_running = read_summary(server.out)
+        server.process.kill()
+        server.process.wait()
+
+    with serving(tables, tmp_path, "--resume", f"--stay={PATIENCE_S}") as again:
+        saving = ["--save", tmp_path / "saved"]
+        with devices(again.address, "0-4", options=saving):
+            resumed = again.finish()
+
+    assert written["provisional"]
+    assert written["final_model"]["missing"] == [4]
+    assert while_running is None
+    assert resumed == written == read_summary(server.out)
+    assert (tmp_path / "saved/model.npy").read_bytes() == (server.out / "model.npy").read_bytes()
+
+
+@pytest.mark.long
+def test_an_attacker_cannot_delay_the_exit_beyond_the_budget(tmp_path: Path) -> None:
+    tables = experiment(wait_budget=0.0)
+    with (
+        serving(tables, tmp_path, "--stay=0.1") as server,
+        devices(server.address, "0-3"),
+        silent_device(server.address, 4),
+    ):
+        summary = server.finish()
+
+    assert "provisional" not in summary
+    assert summary["final_model"]["missing"] == [4]
+    assert server.says("device 4 did not confirm the final model")
+
+
+def test_a_device_shows_that_it_is_working_on_the_final_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_evaluating = Event()
+    has_shown_work = Event()
+    handle = Coordinator.handle
+    save_and_evaluate = FinalModelRequest._save_and_evaluate
+
+    def watching(coordinator: Coordinator, event: events.Event, now: float | None = None) -> Any:
+        if isinstance(event, events.Working) and is_evaluating.is_set():
+            has_shown_work.set()
+        return handle(coordinator, event, now)
+
+    def slow(*arguments: Any) -> bytes:
+        is_evaluating.set()
+        assert has_shown_work.wait(PATIENCE_S)
+        return save_and_evaluate(*arguments)
+
+    def hurry(*arguments: Any) -> Any:
+        monkeypatch.setattr(_pending_reply, "_WORKING_S", 0.01)  # too often for a round
+        return receive(*arguments)
+
+    receive = FinalModelRequest.receive
+    monkeypatch.setattr(Coordinator, "handle", watching)
+    monkeypatch.setattr(FinalModelRequest, "receive", hurry)
+    monkeypatch.setattr(FinalModelRequest, "_save_and_evaluate", slow)
+
+    with loopback_server(experiment(), tmp_path) as server:
+        client = server.run(Client(server.address, (0, 1, 2, 3, 4), final=FinalModelRequest()))
+        assert client.result(PATIENCE_S) == 2
+        summary = server.finish()
+
+    assert summary["final_model"]["received"] == [0, 1, 2, 3, 4]
