@@ -185,6 +185,9 @@ def first_plan(prepared: Prepared) -> RoundPlan:
 
 def replies_to(prepared: Prepared, plan: RoundPlan) -> Replies:
     """The empty replies to a plan."""
+    if plan.participants is not None:  # a test may have chosen them by hand
+        devices = replace(prepared.experiment.devices, per_round=len(plan.participants))
+        prepared = replace(prepared, experiment=replace(prepared.experiment, devices=devices))
     coordinator = prepared.coordinator()
     coordinator.open(plan.round, candidates=plan.participants)
     return Replies(prepared.method, plan, coordinator)

@@ -350,7 +350,7 @@ def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> N
         aggregator={"kind": "median"},
     )
 
-    assert prepared.roster().samples == dict(enumerate(prepared.data.train["sizes"]))
+    assert prepared.coordinator().roster.samples == dict(enumerate(prepared.data.train["sizes"]))
 
 
 @pytest.mark.long

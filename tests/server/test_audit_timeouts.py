@@ -48,7 +48,7 @@ def test_waits_while_the_state_makes_progress(
     connections.ready = {stream}
     connections.wait_for_change = wait_for_change
     connections.dispatcher.elapsed = round_s
-    connections.roster.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
+    connections.coordinator.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr(_audits, "time", clock)
     audits = _audits.AuditDriver(auditor, connections, Path("missing"), MagicMock())

@@ -2,7 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
-from itertools import count
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,9 +10,8 @@ from expected_errors import raises
 from reply_samples import reply_to
 from samples import small, sparse_payload
 
-from comlad.coordinator import Devices
+from comlad.coordinator import events
 from comlad.errors import MessageError, Status
-from comlad.rounds import Roster
 from comlad.runs import Direction
 from comlad.session import OpenRound, Session
 from comlad_server._connections import Connections
@@ -26,19 +25,18 @@ PEER = "ipv4:127.0.0.1:1234"
 async def write(_: bytes) -> None: ...
 
 
-def connections_of(devices: Devices) -> Connections:
-    roster = Roster(devices, 0, small().method.aggregator)
-    return Connections(roster, ServerTotals(devices.count), lambda _: None)
+def connections_of(session: Session) -> Connections:
+    return Connections(session.coordinator, ServerTotals(5), lambda _: None)
 
 
 def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
     """A round that is open to a stream for each of these groups, all on one connection."""
-    connections = connections_of(Devices(5))
+    session = Session(small(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 2}))
+    connections = connections_of(session)
     streams = [Stream(group, write, PEER) for group in groups]
     for stream in streams:
         connections.join(stream)
-    prepared = small(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 2})
-    opened = Session(prepared).open_round()
+    opened = session.open_round()
     opened.estimator_states = {3: STATE}
     connections.open(opened)
     return connections, opened, streams
@@ -136,12 +134,14 @@ def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     connections, opened, (both, one) = connect((0, 2), (1,))
     opened.is_measured = True
-    monkeypatch.setattr(connections.dispatcher, "_clock", count().__next__)
+    now = 0.0
+    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: now)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
     connections.open(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
+        now += 1
         connections.receive(stream, b"")
-    opened.cohort.reject(1, "too long")
+    connections.coordinator.handle(events.Rejected(1, "too long"))
     connections.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
@@ -160,22 +160,29 @@ def test_measures_no_time_in_other_rounds() -> None:
 @pytest.mark.parametrize(
     ("devices", "is_cut_off", "awaited"),
     [
-        (Devices(5, tolerate=1), False, {0, 1, 2, 3, 4}),
-        (Devices(5, tolerate=1), True, {2, 3, 4}),
-        (Devices(5, tolerate=2), False, {2, 3, 4}),
-        (Devices(5, tolerate=1, quorum=3), False, {2, 3, 4}),
+        ({"tolerate": 1}, False, {0, 1, 2, 3, 4}),
+        ({"tolerate": 1}, True, {2, 3, 4}),
+        ({"tolerate": 2}, False, {2, 3, 4}),
+        ({"tolerate": 1, "quorum": 3}, False, {2, 3, 4}),
     ],
 )
 def test_awaits_devices_that_have_left_only_in_an_outage(
-    devices: Devices, is_cut_off: bool, awaited: set[int]
+    monkeypatch: pytest.MonkeyPatch, devices: dict[str, Any], is_cut_off: bool, awaited: set[int]
 ) -> None:
-    connections = connections_of(devices)
-    connections.dispatcher.awaited = set(range(5))
+    session = Session(small(devices={"count": 5} | devices, attack=None))
+    connections = connections_of(session)
+    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: 0.0)
+    monkeypatch.setattr(Stream, "send_round", lambda *_: None)
+    streams = [Stream((device,), write, PEER) for device in range(5)]
+    for stream in streams:
+        connections.join(stream)
+        connections.set_ready(stream)
+    connections.open(session.open_round())
 
-    for device in (0, 1):
-        connections.join(stream := Stream((device,), write, PEER))
+    for stream in streams[:2]:
         if is_cut_off:
             connections.cut_off(stream, "for a test")
         connections.leave(stream)
+        connections.dispatcher.handle(events.Tick())
 
-    assert connections.dispatcher.awaited == awaited
+    assert session.coordinator.awaited == awaited

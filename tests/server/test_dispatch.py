@@ -1,4 +1,4 @@
-"""Which processes are sent a round, and how long the default deadline waits for them."""
+"""The dispatcher: it sends and continues rounds, and reports progress to the coordinator."""
 
 import math
 from typing import Any
@@ -8,18 +8,14 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.coordinator import SILENCE_S, Devices
+from comlad.coordinator import SILENCE_S, events
 from comlad.errors import MessageError
 from comlad.session import OpenRound, Session
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Broadcast
-from comlad_server._dispatch import Dispatcher
+from comlad_server._dispatch import Dispatcher, ExchangeTraffic
 from comlad_server._stream import Stream
 
-# A dense model and a dense reply have 800 kB each.
-PREPARED = small(
-    problem={"kind": "quadratic", "dimension": 100_000}, compressor={"kind": "identity"}
-)
 KEY = bytes(range(16))
 
 
@@ -39,197 +35,117 @@ class RecordingStream(Stream):
 
 
 class Server:
-    """A dispatcher with five connected devices, on a clock that the test advances."""
+    """A dispatcher with five connected devices, on a clock that the test advances.
 
-    def __init__(self, **devices: Any) -> None:
+    A dense model and a dense reply have 800 kB each.
+    """
+
+    def __init__(self) -> None:
+        problem = {"kind": "quadratic", "dimension": 100_000}
+        self._session = Session(small(problem=problem, compressor={"kind": "identity"}))
+        self.coordinator = self._session.coordinator
         self.now = 0.0
-        self._session = Session(PREPARED)
-        self.streams = {device: RecordingStream(device) for device in range(5)}
-        self._session.roster.devices = Devices(5, **devices)
+        self.wake = Mock()
+        self.streams: dict[int, RecordingStream] = {}
         self.dispatcher = Dispatcher(
-            self._session.roster, self.streams, Mock(), clock=lambda: self.now
+            self.coordinator, self.streams, Mock(), [], wake=self.wake, clock=lambda: self.now
         )
+        for device in range(5):
+            self.join(device)
+            self.dispatcher.ready(self.streams[device], None)
         self.opened = self._open()
 
     def _open(self) -> OpenRound:
-        self.opened = self._session.open_round()
-        self.dispatcher.open(self.opened, self.streams.values(), set(self.streams))
-        return self.opened
+        opened = self._session.open_round()
+        self.dispatcher.open(opened)
+        self.dispatcher.handle(events.Tick())
+        return opened
 
     def next_round(self) -> None:
-        self.opened.cohort.missing |= self.opened.cohort.accepted  # there are no vectors
-        self.opened.cohort.accepted.clear()
+        self.dispatcher.handle(events.Retracted(range(5)))  # there are no vectors
         self._session.close_round(self.opened)
-        self._open()
+        self.dispatcher.close()
+        self.opened = self._open()
+
+    def owed_by(self, device: int) -> ExchangeTraffic:
+        traffic = self.dispatcher.owed_by((device,))
+        assert traffic is not None
+        return traffic
 
     def reply(self, *devices: int) -> None:
         for device in devices:
-            exchange = self.dispatcher.owed_by(self.streams[device])
-            assert exchange is not None
-            if exchange.round == self.opened.plan.round:
-                self.opened.cohort.accept(device)
-            self.dispatcher.replied(self.streams[device], exchange)
+            if self.owed_by(device).exchange.round == self.opened.plan.round:
+                self.dispatcher.handle(events.Accepted([device]))
+            self.dispatcher.replied((device,))
 
     def leave(self, device: int) -> None:
-        self.dispatcher.left(self.streams.pop(device))
+        self.dispatcher.handle(events.Left(self.streams.pop(device).devices))
 
     def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:
         self.streams[device] = RecordingStream(device, key)
         return self.dispatcher.joined(self.streams[device])
 
-    def waits_for(self, device: int, seconds: int, rate: int = 0, working: bool = False) -> float:
-        """Advance the clock while the device transfers or computes; return when the wait ends."""
-        for second in range(seconds):
+    def waits_for(self, device: int, seconds: int, rate: int) -> float:
+        """Advance the clock while the device transfers; return the time when the round closes."""
+        for _ in range(seconds):
             self.now += 1
-            if device in self.streams:
-                self.streams[device].message_bytes += rate
-            if working and second % 10 == 9:
-                exchange = self.dispatcher.owed_by(self.streams[device])
-                assert exchange is not None
-                exchange.working(self.now)
+            self.streams[device].message_bytes += rate
             self.dispatcher.measure_progress()
-            is_awaited = device in self.dispatcher.awaited
-            if not (is_awaited and self.dispatcher.is_progressing([device])):
+            if events.MayClose() in self.dispatcher.handle(events.Tick()):
                 return self.now
         return math.inf
 
 
-class TestBusyProcess:
-    def test_is_sent_no_round_until_it_replies(self) -> None:
-        server = Server(deadline_s=1.0)
-        first = server.opened.plan.plan_id
-        for _ in range(3):
-            server.reply(0, 1, 2, 3)
-            server.next_round()
-
-        assert server.streams[4].rounds == [(first, 0)]
-
-        server.reply(4)
-
-        assert server.streams[4].rounds == [(first, 0), (server.opened.plan.plan_id, 0)]
-        assert len(server.streams[0].rounds) == 4
-
-    def test_is_not_awaited_after_the_default_deadline_until_it_replies(self) -> None:
-        server = Server()
-        server.dispatcher.deadline_missed([4])
+def test_sends_a_busy_process_no_round_until_it_replies() -> None:
+    server = Server()
+    first = server.opened.plan.plan_id
+    for _ in range(3):
+        server.reply(0, 1, 2, 3)
         server.next_round()
 
-        assert server.dispatcher.awaited == {0, 1, 2, 3}
+    assert server.streams[4].rounds == [(first, 0)]
 
-        server.reply(4)
-        server.next_round()
+    server.reply(4)
 
-        assert 4 in server.dispatcher.awaited
+    assert server.streams[4].rounds == [(first, 0), (server.opened.plan.plan_id, 0)]
+    assert len(server.streams[0].rounds) == 4
 
 
-class TestDefaultDeadline:
-    def test_waits_a_minute_for_a_silent_device(self) -> None:
-        assert Server().waits_for(0, 1000) == SILENCE_S
+def test_wakes_the_round_loop_only_if_the_round_may_close() -> None:
+    server = Server()
+    server.wake.reset_mock()
 
-    def test_waits_for_a_whole_transfer_at_the_minimum_rate(self) -> None:
+    server.reply(0, 1)
+    server.wake.assert_not_called()
+
+    server.reply(2, 3, 4)
+    server.wake.assert_called()
+
+
+class TestProgress:
+    def test_is_measured_on_the_streams(self) -> None:
         server = Server()
-        server.reply(1, 2, 3)
+        server.reply(1, 2, 3, 4)
 
         assert server.waits_for(0, 1600, rate=1000) == math.inf
 
-    def test_waits_while_all_devices_share_a_slow_server_link(self) -> None:
-        server = Server()
-
-        assert server.waits_for(0, 1000, rate=200) == math.inf
-        assert server.dispatcher.has_transferred([0], 10)
-
-    def test_waits_through_repeated_outages(self) -> None:
-        server = Server()
-        for _ in range(20):
-            assert server.waits_for(0, 20, rate=4000) == math.inf
-            assert server.waits_for(0, 50) == math.inf
-
-    @pytest.mark.parametrize(("min_rate", "rate"), [(1000, 100), (50_000, 5000)])
-    def test_soon_drops_a_device_that_trickles(self, min_rate: float, rate: int) -> None:
-        server = Server(min_bytes_per_s=min_rate)
-        server.reply(1, 2, 3)
-
-        assert server.waits_for(0, 1000, rate) < 1.2 * SILENCE_S
-
-    def test_gives_no_credit_for_a_fast_start(self) -> None:
-        server = Server()
-        server.waits_for(0, 3, rate=400_000)
-
-        assert server.waits_for(0, 1000) == 3 + SILENCE_S
-
     def test_ignores_bytes_beyond_those_that_a_round_needs(self) -> None:
-        assert Server().waits_for(0, 1000, rate=1_000_000) < 1.2 * SILENCE_S
-
-    def test_waits_for_any_computation_until_half_have_replied(self) -> None:
         server = Server()
-        server.reply(1, 2)  # attackers
+        server.reply(1, 2, 3, 4)
 
-        assert server.waits_for(0, 7200, working=True) == math.inf
-
-    def test_limits_a_computation_to_ten_times_the_median(self) -> None:
-        server = Server()
-        server.waits_for(0, 30, working=True)
-        server.reply(1, 2, 3)
-
-        assert server.waits_for(0, 1000, working=True) == 10 * 30 + SILENCE_S
-
-    def test_limits_a_computation_if_the_others_have_left(self) -> None:
-        server = Server(tolerate=2, quorum=2)
-        server.reply(1)
-        for device in (2, 3, 4):
-            server.leave(device)
-
-        assert server.waits_for(0, 1000, working=True) == SILENCE_S
-
-    def test_limits_a_computation_if_the_others_reconnect_and_reply(self) -> None:
-        server = Server(tolerate=2, quorum=3)
-        for device in (2, 3, 4):
-            server.leave(device)
-        for device in (2, 3, 4):
-            offer = server.join(device)
-            server.dispatcher.ready(server.streams[device], offer)
-        server.reply(2, 3, 4)
-
-        assert server.waits_for(0, 1000, working=True) == SILENCE_S
-
-    def test_waits_for_any_computation_after_all_have_reconnected(self) -> None:
-        server = Server(tolerate=2, quorum=3)
-        for device in range(5):
-            server.leave(device)
-        for device in range(5):
-            offer = server.join(device)
-            server.dispatcher.ready(server.streams[device], offer)
-
-        assert server.waits_for(0, 1000, working=True) == math.inf
-
-    def test_gives_no_further_time_for_joining_again(self) -> None:
-        server = Server()
-        server.waits_for(0, 50)
-        server.leave(0)
-        server.join(0, key=b"")
-        server.dispatcher.ready(server.streams[0], None)
-
-        assert server.waits_for(0, 1000) == SILENCE_S
+        assert server.waits_for(0, 1000, rate=1_000_000) < 1.2 * SILENCE_S
 
     def test_refuses_a_flood_of_working_messages(self) -> None:
         server = Server()
-        exchange = server.dispatcher.owed_by(server.streams[0])
-        assert exchange is not None
-        exchange.working(0.5)
+        server.now = 0.5
+        server.dispatcher.working(server.owed_by(0))
 
+        server.now = 0.6
         with raises("unexpected", error=MessageError):
-            exchange.working(0.6)
+            server.dispatcher.working(server.owed_by(0))
 
 
 class TestDisconnectedProcess:
-    @pytest.mark.parametrize(("worked_s", "until"), [(0, 1), (5, 10), (200, 260)])
-    def test_is_awaited_as_long_as_it_has_worked(self, worked_s: int, until: float) -> None:
-        server = Server()
-        server.waits_for(0, worked_s, rate=2000)
-        server.leave(0)
-
-        assert server.waits_for(0, 1000) == until
-
     def test_continues_its_download(self) -> None:
         server = Server()
         plan_id = server.opened.plan.plan_id
@@ -240,7 +156,7 @@ class TestDisconnectedProcess:
         server.dispatcher.ready(server.streams[0], pb.Resume(plan_id=plan_id, offset=70_000))
 
         assert server.streams[0].rounds == [(plan_id, 70_000)]
-        assert 0 in server.dispatcher.awaited
+        assert 0 in server.coordinator.awaited
 
     def test_is_not_sent_a_round_that_it_has(self) -> None:
         server = Server()

@@ -1,21 +1,36 @@
 from types import SimpleNamespace
 
 import pytest
-from comlad_server._exchanges import Exchange, Progress
 
-from comlad.coordinator import Devices
+from comlad.coordinator import Devices, Exchange
+from comlad.coordinator._exchanges import Progress
 from comlad.runs import Totals
 from comlad_server import _slow_devices
+from comlad_server._dispatch import ExchangeTraffic
 from comlad_server._slow_devices import SlowDevices
+
+
+def traffic_of(device: int, sent_at: float = 0.0) -> ExchangeTraffic:
+    """An exchange of round 3 with 4 MB down and 2 MB up."""
+    exchange = Exchange((device,), (device,), 3, sent_at, Progress(sent_at, min_rate=1000))
+    return ExchangeTraffic(
+        exchange=exchange,
+        process_key=b"",
+        plan_id=1,
+        base=None,
+        down_bytes=4_000_000,
+        broadcast=None,
+        up_bytes=2_000_000,
+    )
 
 
 def miss(hook: SlowDevices, device: int, seconds: float | None) -> None:
     """Let a device miss a deadline, and reply after that many seconds, or never."""
-    exchange = Exchange((device,), b"", 3, 1, None, 4_000_000, 0.0, Progress(0.0, 1000), 2_000_000)
-    hook.overdue(exchange)
+    traffic = traffic_of(device)
+    hook.overdue(traffic)
     if seconds is not None:
-        exchange.replied_at = seconds
-        hook.replied_late(exchange)
+        traffic.exchange.replied_at = seconds
+        hook.replied(traffic)
 
 
 def totals_of(*accepted: int) -> Totals:
@@ -70,8 +85,9 @@ def test_states_how_long_it_waited_for_a_reply_that_never_came(
     clock = SimpleNamespace(monotonic=iter([15.0, 100.0]).__next__)
     monkeypatch.setattr(_slow_devices, "time", clock)
     hook = SlowDevices(Devices(2, deadline_s=10.0), lambda _: None)
-    hook.overdue(exchange := Exchange((1,), b"", 3, 1, None, 4000, 5.0, Progress(5.0, 1000)))
-    exchange.is_owed = is_owed
+    traffic = traffic_of(1, sent_at=5.0)
+    hook.overdue(traffic)
+    traffic.exchange.is_owed = is_owed
 
     (warning,) = hook.warnings(totals_of(12, 0))
 

@@ -214,9 +214,10 @@ def test_explains_the_default_deadline_in_the_log(
         def observe(self, event: Event) -> None:
             EventLog(5).observe(event)
 
-    monkeypatch.setattr("comlad_server._deadline.SHORTEST_DEADLINE_S", 0.05)
-    monkeypatch.setattr("comlad_server._exchanges.SILENCE_S", 0.01)
-    prepared = small("rounds=1", devices={"count": 5, "quorum": 3})
+    monkeypatch.setattr("comlad.coordinator._closing.SHORTEST_DEADLINE_S", 0.05)
+    monkeypatch.setattr("comlad.coordinator._start.SHORTEST_DEADLINE_S", 0.05)
+    monkeypatch.setattr("comlad.coordinator._exchanges.SILENCE_S", 0.01)
+    prepared = small("rounds=1", devices={"count": 5, "quorum": 3, "tolerate": 1})
     with Results(tmp_path, prepared.experiment) as results:
         Logged(results, range(4), prepared).finish()
 

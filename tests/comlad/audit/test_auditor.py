@@ -6,16 +6,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from comlad.rounds._roster import Tally
 from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import Auditor, RoundAudit
-from comlad.coordinator import Cohort
+from comlad.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
-from comlad.rounds import Roster
 from comlad.runs import Finding, Participation, RoundRecord
 from comlad.session import Simulation
 
@@ -250,31 +248,30 @@ def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:
 
 
 class TestAnExcludedDevice:
-    def tally(self, roster: Roster, participants: tuple[int, ...] | None = None) -> Tally:
-        cohort = Cohort(0, roster.devices.count, participants)
-        for device in cohort.devices:
-            cohort.accept(device)
-        cohort.exclude(1, "banned")
-        tally = roster.close(cohort)
+    def tally(self, coordinator: Coordinator, candidates: tuple[int, ...] | None = None) -> Tally:
+        cohort = coordinator.open(0, candidates=candidates)
+        coordinator.handle(events.Accepted(cohort.devices))
+        coordinator.handle(events.Excluded(1, "banned"))
+        tally = coordinator.close()
         assert isinstance(tally, Tally)
         return tally
 
     def test_loses_its_accepted_reply_and_lowers_f(self) -> None:
-        assert self.tally(audited().roster()) == Tally((0, 2, 3, 4), f=1)
+        assert self.tally(audited().coordinator()) == Tally((0, 2, 3, 4), f=1)
 
     def test_lowers_f_in_rounds_without_it(self) -> None:
-        roster = audited("devices.count=7", "devices.per_round=5").roster()
+        coordinator = audited("devices.count=7", "devices.per_round=5").coordinator()
 
-        assert self.tally(roster, (0, 2, 3, 4, 5)).f == 1
+        assert self.tally(coordinator, (0, 2, 3, 4, 5)).f == 1
 
     @pytest.mark.parametrize(("tolerate", "weight"), [(1, 0), (2, 30), (0.3, 29)])
     def test_lowers_the_byzantine_weight(self, tolerate: float, weight: int) -> None:
         prepared = audited(f"devices.tolerate={tolerate}")
-        roster = prepared.roster()
-        roster.weigh = prepared.experiment.weighting
-        roster.samples = {0: 30, 1: 10, 2: 30, 3: 30, 4: 30}
+        experiment = prepared.experiment
+        policy = TallyPolicy(experiment.devices, prepared.method.aggregator, experiment.weighting)
+        coordinator = Coordinator(policy, seed=0, samples={0: 30, 1: 10, 2: 30, 3: 30, 4: 30})
 
-        assert self.tally(roster).f == weight
+        assert self.tally(coordinator).f == weight
 
 
 class TestTheTable:

@@ -16,7 +16,7 @@ Silence = Callable[[int, int, int], bool]  # of the round, the device and its su
 def coverage(is_silent: Silence, tasks: str = "redrawn") -> NDArray[np.bool_]:
     """Whether each subset's reply arrived in each of 200 rounds, shape (200, 10)."""
     prepared = small(devices={"count": 10}, coding={"tasks": tasks}, attack=None, audit={})
-    reassignment = Reassignment(prepared.roster(), ())
+    reassignment = Reassignment(prepared.method.device_count, ())
     covered = np.zeros((200, 10), bool)
     for round in range(200):
         drawn = plan_round(prepared.method, ServerState(round, np.zeros(6)))

@@ -136,7 +136,7 @@ def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -
         replies = replies_to(prepared, plan_round(prepared.method, state))
         for device in range(5):
             replies.accept(device, values, b"")
-        after, _ = close_round(state, replies, prepared.roster().close(replies.cohort))
+        after, _ = close_round(state, replies, replies.coordinator.close())
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -30,15 +30,16 @@ def test_krum_withstands_a_missing_device_even_if_the_weights_are_equal(last: in
     devices = {"count": 7, "tolerate": 2}
     krum = {"kind": "krum"}
     prepared = weighted([100] * 5 + [last, 100], devices=devices, aggregator=krum)
-    roster = prepared.roster()
+    coordinator = prepared.coordinator()
+    coordinator.open(0)
     plan = first_plan(prepared)
-    replies = Replies(prepared.method, plan, cohort := roster.open(0))
+    replies = Replies(prepared.method, plan, coordinator)
     payloads, _ = device_messages(prepared.device_group(), plan.assignment_for(range(7)), {})
     for device, payload in enumerate(payloads[:6]):
         assert payload is not None
         replies.accept(device, payload.value_bytes, payload.index_bytes)
 
-    _, outcome = close_round(ServerState(0, plan.model), replies, roster.close(cohort))
+    _, outcome = close_round(ServerState(0, plan.model), replies, coordinator.close())
 
     assert outcome.skipped is None
 

@@ -22,7 +22,7 @@ from samples import (
 )
 
 from comlad.compression import COMPRESSORS, Buffer, Payload
-from comlad.coordinator import Cohort
+from comlad.coordinator import events
 from comlad.errors import MessageError, Status
 from comlad.experiment import Prepared
 from comlad.rounds import LastAccepted, Replies, RoundHook, ServerState, plan_round
@@ -36,9 +36,8 @@ def replies_read_by(read: Callable[..., Payload]) -> Replies:
     """The replies to a method whose custom compressor has this `read`."""
     prepared = small()
     compressor = cast("Any", SimpleNamespace(read=read))
-    return Replies(
-        replace(prepared.method, compressor=compressor), first_plan(prepared), Cohort(0, 5)
-    )
+    method = replace(prepared.method, compressor=compressor)
+    return Replies(method, first_plan(prepared), first_replies(prepared).coordinator)
 
 
 @pytest.mark.parametrize("participants", [None, (0, 2, 3, 4)])
@@ -186,7 +185,7 @@ class TestBatches:
 
     def test_ignore_one_reply_of_an_excluded_device(self) -> None:
         replies = first_replies(small())
-        replies.cohort.exclude(2, "banned")
+        replies.coordinator.handle(events.Excluded(2, "banned"))
 
         errors = replies.accept_all([part(2), part(0), part(2)])
 
@@ -227,7 +226,8 @@ class TestBatches:
 
         prepared = small()
         signed = (GOOD.value_bytes, GOOD.index_bytes + b"!")
-        replies = Replies(prepared.method, first_plan(prepared), Cohort(0, 5), [Signed()])
+        coordinator = first_replies(prepared).coordinator
+        replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed()])
 
         errors = replies.accept_all([part(0), (0, *signed), (1, *signed)])
 
@@ -237,7 +237,7 @@ class TestBatches:
 
 @pytest.mark.parametrize("kind", COMPRESSORS.builtin)
 def test_the_replies_of_a_diverged_run_are_rejected_as_not_finite(kind: str) -> None:
-    """The roster diagnoses divergence from this code."""
+    """The coordinator diagnoses divergence from this code."""
     required = {"qsgd": {"levels": 4}}.get(kind, {})
     keep = {"keep": 4} if hasattr(COMPRESSORS.lookup(kind), "kept_count") else {}
     prepared = small(compressor={"kind": kind} | required | keep)

@@ -18,6 +18,7 @@ from samples import (
 )
 from simulated_rounds import simulate
 
+from comlad.coordinator import events
 from comlad.errors import ErrorCode
 from comlad.experiment import (
     Prepared,
@@ -143,7 +144,7 @@ def test_the_first_claim_counts_even_after_a_resume() -> None:
     for samples, values in ((SAMPLES, [1] * 5), ((*SAMPLES[:4], 10**6), [1, 1, 1, 1, 1e9])):
         session = Session(prepared, snapshot)
         opened = session.open_round()
-        opened.cohort.samples = dict(enumerate(samples))
+        session.coordinator.handle(events.Claimed(dict(enumerate(samples))))
         for device, value in enumerate(values):
             opened.replies.accept(device, np.full(SIZE, -1.0 * value).tobytes(), b"")
         session.record(session.close_round(opened))

@@ -4,6 +4,7 @@ from typing import Any
 import pytest
 from samples import small
 
+from comlad.coordinator import events
 from comlad.errors import ConfigError, MessageError
 from comlad.runs import Participation, read_participation
 from comlad.session import Session
@@ -64,9 +65,9 @@ def test_is_read_from_the_record_of_a_round() -> None:
     session = Session(small())
     opened = session.open_round()
     opened.replies.reject(3, MessageError("malformed"))
-    opened.cohort.recovered.add(2)
-    opened.cohort.samples = {0: 40, 2: 50}
-    opened.cohort.held_out = {2: 10}
+    session.coordinator.handle(events.Recovered(2))
+    opened.samples = {0: 40, 2: 50}
+    opened.held_out = {2: 10}
     record = session.record(session.close_round(opened))
 
     (participation,) = read_participation([json.dumps(record.to_json())], devices=5, rounds=1)

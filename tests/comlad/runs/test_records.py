@@ -22,7 +22,7 @@ def record(model: float = 0.5) -> RoundRecord:
     session = Session(small())
     state = ServerState(1, np.full(6, model))
     outcome = Outcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
-    return session.record(ClosedRound(session.open_round(), state, outcome))
+    return session.record(ClosedRound(session.open_round(), state, outcome, samples={}, absent=[]))
 
 
 class TestRoundRecord:

@@ -14,7 +14,7 @@ from arrival_samples import Timetable
 from feature_pairs import BASE, FEATURES
 
 from comlad.config import with_assignments
-from comlad.coordinator import Coordinator
+from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared, experiment_warnings, prepare, read_experiment
 from comlad.process.memory import spool_to, spooled
@@ -196,13 +196,14 @@ def test_a_rejected_reply_lowers_f_until_the_next_accepted_one() -> None:
     first = Participation(max_staleness=4, sent=everyone, arrived=dict.fromkeys(everyone, 0))
     others = replace(first, sent=everyone - {4}, arrived=dict.fromkeys(everyone - {4}, 0))
     recorded = [first, replace(first, rejected={4: "invalid"}), others, first]
-    simulation = Simulation(experiment(ASYNCHRONOUS), participation=recorded)
-    session = simulation.session
+    prepared = experiment(ASYNCHRONOUS)
+    simulation = Simulation(prepared, participation=recorded)
+    policy = TallyPolicy(prepared.experiment.devices, prepared.method.aggregator)
     tallies = []
 
     for _ in recorded:
         cohort = simulation.run_round().opened.cohort
-        tallies.append(session.coordinator.close(cohort))
+        tallies.append(policy.tally(cohort, samples={}))
 
     assert [(4 in each[0], each[1]) for each in tallies] == [
         (True, 1),
@@ -306,6 +307,7 @@ def test_the_warning_about_a_straggler_names_a_max_staleness_that_helps(setting:
 def test_a_sampled_round_without_free_devices_waits_for_late_replies() -> None:
     class NobodyConnected(Timetable):
         def begin(self, round: int, coordinator: Coordinator) -> Participation:
+            super().begin(round, coordinator)
             return Participation(participants=() if round else (0, 1, 2))
 
     prepared = experiment("devices={count=3, per_round=3, max_staleness=4}", "rounds=2")

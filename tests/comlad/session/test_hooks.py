@@ -9,10 +9,10 @@ import numpy as np
 from samples import small
 
 from comlad.compression import Buffer
-from comlad.coordinator import Cohort
+from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
-from comlad.rounds import HookState, Roster, RoundHook, RoundPlan, ServerState
+from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState
 from comlad.runs import RoundRecord
 from comlad.session import Simulation, Snapshot
 
@@ -22,19 +22,21 @@ class Watchdog(RoundHook):
 
     name = "watchdog"
 
-    def __init__(self, roster: Roster, saved: HookState | None) -> None:
+    def __init__(self, coordinator: Coordinator, saved: HookState | None) -> None:
         self.calls: list[str] = []
-        self.roster = roster
+        self.coordinator = coordinator
         self.round = 0
         self.sums = saved.arrays["sums"] if saved else np.zeros(5)
         for device in saved.values["banned"] if saved else ():
             self.ban(device)
 
     def ban(self, device: int) -> None:
-        self.roster.ban(device, "too far", 3)
+        self.coordinator.handle(events.Banned(device, "too far", first_round=3))
         self.rounds = 5
 
-    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
         self.calls.append("opened")
         self.round = plan.round
         return replace(plan, plan_id=7)
@@ -61,15 +63,15 @@ class Watchdog(RoundHook):
 
     def state(self) -> HookState:
         self.calls.append("state")
-        return HookState({"banned": [*self.roster.banned]}, {"sums": self.sums})
+        return HookState({"banned": [*self.coordinator.roster.banned]}, {"sums": self.sums})
 
 
 @dataclass(frozen=True)
 class Watched(Prepared):
     def hooks(
-        self, roster: Roster, start: ServerState, saved: Mapping[str, HookState]
+        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
     ) -> list[RoundHook]:
-        return [Watchdog(roster, saved.get(Watchdog.name))]
+        return [Watchdog(coordinator, saved.get(Watchdog.name))]
 
 
 def start(snapshot: Snapshot | None = None) -> tuple[Simulation, Watchdog]:

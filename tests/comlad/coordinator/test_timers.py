@@ -1,0 +1,80 @@
+"""The timers that take the current time as an argument."""
+
+from comlad.coordinator import ExponentialBackoff, ProgressTimer
+
+
+class TestProgressTimer:
+    def test_is_postponed_in_proportion_to_the_bytes(self) -> None:
+        timer = ProgressTimer(now=5.0, silence_s=60.0, min_rate=100.0)
+        assert timer.expires_at == 65
+
+        timer.advance(300, now=20.0)
+
+        assert timer.expires_at == 68
+
+    def test_saves_up_no_time(self) -> None:
+        timer = ProgressTimer(now=0.0, silence_s=60.0, min_rate=100.0)
+
+        timer.advance(10**9, now=20.0)
+
+        assert timer.expires_at == 80
+
+    def test_is_revived_only_by_bytes_with_a_start_time(self) -> None:
+        timer = ProgressTimer(now=0.0, silence_s=60.0, min_rate=100.0)
+
+        timer.advance(500, now=100.0)
+        assert timer.expires_at == 65
+
+        timer.advance(500, now=100.0, since=99.0)
+        assert timer.expires_at == 104
+
+
+class TestExponentialBackoff:
+    def test_doubles_each_suspension_up_to_the_longest(self) -> None:
+        backoff = ExponentialBackoff[object](1.0, 10.0)
+        now = 0.0
+        lengths = []
+
+        for _ in range(6):
+            backoff.suspend(["a"], now)
+            lengths.append(backoff.remaining(["a"], now))
+            now += lengths[-1]
+
+        assert lengths == [1, 2, 4, 8, 10, 10]
+
+    def test_suspends_each_key_by_its_own_history(self) -> None:
+        backoff = ExponentialBackoff[object](1.0, 10.0)
+        backoff.suspend(["a", "b"], 0.0)
+        backoff.suspend(["b"], 2.0)
+
+        assert backoff.remaining(["a"], 2.5) == backoff.remaining(["c"], 2.5) == 0
+        assert backoff.remaining(["a", "b", "c"], 2.5) == 1.5
+
+    def test_does_not_prolong_a_suspension(self) -> None:
+        backoff = ExponentialBackoff[object](1.0, 10.0)
+        backoff.suspend(["a"], 0.0)
+        backoff.suspend(["a"], 0.5)
+
+        assert backoff.remaining(["a"], 0.75) == 0.25
+
+    def test_starts_anew_after_the_longest_time_without_a_suspension(self) -> None:
+        backoff = ExponentialBackoff[object](1.0, 10.0)
+        for now in (0.0, 1.0):
+            backoff.suspend(["a"], now)
+        backoff.suspend(["a"], 3.0 + 10.0)
+
+        assert backoff.remaining(["a"], 13.0) == 1
+
+    def test_frees_the_memory_of_old_suspensions(self) -> None:
+        backoff = ExponentialBackoff[object](1.0, 10.0)
+        for now in range(1000):
+            backoff.suspend([now], now)
+
+        assert len(backoff.pauses) <= 22  # they are dropped once per longest suspension
+
+    def test_lists_only_the_current_suspensions(self) -> None:
+        backoff = ExponentialBackoff[str](2.0, 10.0)
+        backoff.suspend(["a"], 0.0)
+        backoff.suspend(["b"], 1.5)
+
+        assert backoff.suspended(2.0) == {"b": 1.5}
