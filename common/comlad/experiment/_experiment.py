@@ -96,6 +96,7 @@ class Experiment:
                 self.network.check(devices.count)
         self.check_compatibility()
         self._check_tolerance()
+        self._check_wait_budget()
         if isinstance(self.attack, ChecksDevices):
             with error_context("[attack]"):
                 self.attack.check(devices.aggregated)
@@ -202,6 +203,37 @@ class Experiment:
         data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
         return data.with_copies(self.byzantine, run_generator(seed, RandomStream.COPIES))
+
+    def _check_wait_budget(self) -> None:
+        """Refuse a waiting budget if no round could close without its slowest device."""
+        devices = self.devices
+        if devices.wait_budget is None:
+            return
+
+        others = devices.participants - 1
+        f = devices.tolerated_per_round
+        if devices.missing == "fault":
+            f = max(f - 1, 0)
+        if others == 0:
+            cause = "a round has only one device"
+        elif devices.required_replies > others:
+            cause = f"the quorum is {devices.required_replies}"
+        elif len(set(devices.always_await)) == devices.count:
+            cause = "always_await lists all devices"
+        elif devices.max_staleness:
+            return  # cached updates stand in for the missing replies
+        elif others <= 2 * f:
+            cause = f"f = {f} requires {2 * f + 1} replies"
+        elif shortfall := self.aggregator.shortfall(others, f):
+            cause = shortfall
+        else:
+            return
+        raise ConfigError(
+            f"[devices] wait_budget has no effect, because every round needs all of its replies "
+            f"({cause}); remove wait_budget",
+            key="devices.wait_budget",
+            code="conflict",
+        )
 
     def _check_tolerance(self) -> None:
         """Raise ConfigError unless the run can withstand the attackers that it should tolerate."""

@@ -72,15 +72,8 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             f"than {f} of them, which no aggregator withstands; increase per_round, or set "
             "devices.max_staleness to aggregate the latest update of every device"
         )
-
-    honest = devices.count - f
-    waits = devices.max_staleness and devices.missing == "slow"
-    if waits and (honest <= 2 * f or aggregator.shortfall(honest, f)):
-        yield (
-            f"[devices] max_staleness: {f} attackers can stop the run by not replying, because the "
-            f"other {honest} updates are too few for the aggregator; add devices, lower "
-            "devices.tolerate, or set devices.max_staleness = 0"
-        )
+    else:  # one reason to increase per_round is enough
+        yield from _silence_warnings(experiment)
 
     is_robust = aggregator.uses_f or 'preset "robust-low-bandwidth"' in experiment.filled_in
     if devices.tolerate is None and not devices.byzantine_count and is_robust:
@@ -92,6 +85,42 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
         warning = aggregator.warning(devices.aggregated, f)
         if warning:
             yield f"[aggregator] {warning}"
+
+
+def _silence_warnings(experiment: Experiment) -> Iterator[str]:
+    """Warn about settings with which f attackers can hold up the run by not replying."""
+    devices = experiment.devices
+    f = devices.tolerated_per_round
+    if f == 0 or devices.missing == "fault":
+        return
+
+    honest = devices.aggregated - f
+    lacks_majority = honest <= 2 * f
+    shortfall = experiment.aggregator.shortfall(honest, f)
+    if devices.max_staleness:
+        if lacks_majority or shortfall:
+            yield (
+                f"[devices] max_staleness: {f} attackers can stop the run by not replying, because "
+                f"the other {honest} updates are too few for the aggregator; add devices, or lower "
+                "devices.tolerate"
+            )
+        return
+    if devices.count <= 3 * devices.tolerated:
+        return  # no setting can guarantee progress with so few devices
+
+    if lacks_majority:
+        yield (
+            f"[devices] per_round = {devices.per_round}: silent attackers can have rounds skipped, "
+            f"because a round needs {2 * f + 1} replies for f = {f}; increase per_round until it "
+            "exceeds three times the f per round"
+        )
+    elif shortfall:
+        more = "add devices" if devices.per_round is None else "increase devices.per_round"
+        yield (
+            f"[aggregator] f = {f} attackers can stall the run by not replying, because the other "
+            f"{honest} updates are too few ({shortfall}); {more}, or choose an aggregator that "
+            "needs fewer updates, such as trimmed-mean"
+        )
 
 
 def _attack_warnings(experiment: Experiment) -> Iterator[str]:

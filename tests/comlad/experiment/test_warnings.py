@@ -8,6 +8,7 @@ from attack_samples import ATTACKS_TO_TRY
 from samples import name_of, tables
 
 from comlad.datasets import Data, Samples
+from comlad.errors import ConfigError
 from comlad.experiment import experiment_warnings, read_experiment
 from comlad.problems import SoftmaxRegression
 
@@ -114,3 +115,49 @@ def test_does_not_judge_the_keys_of_a_custom_split() -> None:
     experiment = replace(read_experiment(tables(aggregator=None)), problem=OwnSplit(alpha=0.1))
 
     assert not experiment_warnings(experiment)
+
+
+def defended(rule: str, **devices: Any) -> dict[str, Any]:
+    return tables(aggregator={"kind": rule}, attack=None, devices=devices)
+
+
+@pytest.mark.parametrize(
+    ("rule", "devices", "key"),
+    [
+        ("bulyan", {"count": 7, "tolerate": 1}, "[aggregator]"),
+        ("bulyan", {"count": 8, "tolerate": 1}, None),
+        ("bulyan", {"count": 7, "tolerate": 1, "missing": "fault"}, None),
+        ("bulyan", {"count": 20, "tolerate": 1, "per_round": 7}, "[aggregator]"),
+        ("trimmed-mean", {"count": 7, "tolerate": 1}, None),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 6}, "[devices] per_round"),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 7}, None),
+    ],
+)
+def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
+    rule: str, devices: dict[str, Any], key: str | None
+) -> None:
+    warnings = experiment_warnings(read_experiment(defended(rule, **devices)))
+
+    assert len(warnings) == (key is not None)
+    assert all(key and each.startswith(key) and "attackers" in each for each in warnings)
+
+
+@pytest.mark.parametrize(
+    ("rule", "devices", "enough"),
+    [
+        ("mean", {"count": 4, "per_round": 1}, {"per_round": 2}),
+        ("mean", {"count": 4, "quorum": 4}, {"quorum": 3}),
+        ("mean", {"count": 2, "always_await": [0, 1]}, {"always_await": [0]}),
+        ("median", {"count": 3, "tolerate": 1}, {"count": 4}),
+        ("median", {"count": 3, "tolerate": 1}, {"missing": "fault"}),
+        ("median", {"count": 3, "tolerate": 1}, {"max_staleness": 5}),
+        ("bulyan", {"count": 7, "tolerate": 1}, {"count": 8}),
+    ],
+)
+def test_refuses_a_waiting_budget_if_rounds_need_all_replies(
+    rule: str, devices: dict[str, Any], enough: dict[str, Any]
+) -> None:
+    with pytest.raises(ConfigError, match="wait_budget has no effect"):
+        read_experiment(defended(rule, wait_budget=1, **devices))
+
+    read_experiment(defended(rule, wait_budget=1, **devices | enough))
