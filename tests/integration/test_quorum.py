@@ -269,8 +269,7 @@ def test_no_round_opens_with_fewer_devices_than_the_aggregator_needs(tmp_path: P
     }
 
     with loopback_server(experiment, tmp_path) as server, server.devices([0, 1]):
-        wait_until(lambda: server.count("started") > 0, "the start")
-        wait_until(lambda: server.count("waiting") + server.count("round") > 0, "the next event")
+        wait_until(lambda: server.count("waiting") + server.count("round") > 0, "the first event")
         with server.devices([5]):
             summary = server.finish()
 
