@@ -1,0 +1,99 @@
+"""The server's dispatcher and the simulated clock close the same rounds at the same times."""
+
+import math
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
+
+from comlad.coordinator import events
+from comlad.experiment import prepare, read_experiment
+from comlad.runs import RoundRecord
+from comlad.session import Session
+from comlad_server._dispatch import Dispatcher
+
+
+class VirtualServer:
+    """Runs a schedule through a `Dispatcher`, with a virtual clock and without a network."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self._now = 0.0
+        self._compute_s = schedule.compute_s
+        self._reply_times: dict[int, float] = {}  # by the id of each busy device
+        self._session = Session(prepare(read_experiment(schedule.tables())))
+        self._coordinator = self._session.coordinator
+
+        streams = {device: self._stream(device) for device in range(len(schedule.compute_s))}
+        self._dispatcher = Dispatcher(
+            self._coordinator, streams, Mock(), (), wake=lambda: None, clock=lambda: self._now
+        )
+        for stream in streams.values():
+            self._dispatcher.joined(stream)
+            self._dispatcher.ready(stream, resume=None)
+
+    def run(self) -> list[RoundRecord]:
+        session = self._session
+        records = []
+        while not session.is_over:
+            assert events.MayOpen() in self._dispatcher.handle(events.Tick())
+            opened = session.open_round()
+            self._dispatcher.open(opened)
+            while events.MayClose() not in self._dispatcher.handle(events.Tick()):
+                self._advance()
+
+            closed = session.close_round(opened)
+            self._dispatcher.close()
+            records.append(session.record(closed, simulated_seconds=self._now))
+        return records
+
+    def _stream(self, device: int) -> Any:
+        def start_computing(*_: object) -> None:
+            self._reply_times[device] = self._now + self._compute_s[device]
+
+        return Mock(devices=(device,), send_round=start_computing, base_for=lambda _: None)
+
+    def _advance(self) -> None:
+        """Move on to the next reply or to the coordinator's wakeup, whichever comes first."""
+        next_reply = min(self._reply_times.values(), default=math.inf)
+        self._now = min(next_reply, self._coordinator.next_wakeup())
+        opened = self._dispatcher.opened
+        assert opened is not None
+
+        for device in [each for each, time in self._reply_times.items() if time <= self._now]:
+            del self._reply_times[device]
+            if not self._coordinator.owed[device,].is_expired:
+                opened.replies.accept(device, bytes(8 * 20), b"")
+            self._dispatcher.replied((device,))
+
+
+def assert_same_rounds(schedule: Schedule) -> None:
+    served = VirtualServer(schedule).run()
+    simulated = simulate(schedule)
+
+    assert [Outcome.of(each) for each in served] == [Outcome.of(each) for each in simulated]
+    times = [record.simulated_seconds for record in simulated]
+    assert [record.simulated_seconds for record in served] == pytest.approx(times)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_random_schedules_with_deadlines(seed: int) -> None:
+    assert_same_rounds(random_schedule(seed))
+
+
+@pytest.mark.parametrize(("tolerate", "seconds"), [(1, 9.9), (0, 45.0)])
+def test_a_straggler_is_excused_only_if_f_is_positive(tolerate: int, seconds: float) -> None:
+    devices = {"deadline_s": 1.5, "quorum": 3, "tolerate": tolerate}
+    schedule = Schedule(30, devices, (1.71, 0.2, 0.2, 0.2))
+
+    assert_same_rounds(schedule)
+    assert simulate(schedule)[-1].simulated_seconds == pytest.approx(seconds)
+
+
+def test_a_waiting_budget_of_one_at_most_doubles_a_run() -> None:
+    schedule = Schedule(40, {"tolerate": 1, "wait_budget": 1}, (0.5, 0.5, 0.5, 4.01))
+    first_budget_s = 1
+
+    assert_same_rounds(schedule)
+    seconds = simulate(schedule)[-1].simulated_seconds
+    assert seconds == pytest.approx(2 * 40 * 0.5 + first_budget_s, abs=0.5)
