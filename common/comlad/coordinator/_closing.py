@@ -31,7 +31,7 @@ from comlad.coordinator.events import (
     Stop,
     Transfer,
 )
-from comlad.errors import RoundError
+from comlad.errors import RoundError, listed
 
 # The interval between notices about a long round.
 _NOTICE_S = 30.0
@@ -251,6 +251,8 @@ class RoundWait:
         if self._is_anyone_active(now):
             self._repeats_left = self._devices.repeats  # only deadlines without progress count
         if self._devices.too_few == "stop" or not self._repeats_left or not missing:
+            if missing:
+                reason += f"; resume the run once the missing devices ({listed(missing)}) are back"
             return [*actions, Stop(RoundError(reason, code=too_few.code))]
 
         actions.append(Extended(cohort.round, missing, reason, self._repeats_left))

@@ -55,8 +55,8 @@ class StartPolicy:
     def advice(self, now: float) -> str:
         """Say how the wait ends."""
         if self._due:
-            seconds = max(min(self._due.values()) - now, 0)
-            return f"the run starts in at most {seconds:.0f} s"
+            seconds = max(math.ceil(min(self._due.values()) - now), 1)
+            return f"the run starts in at most {seconds} s"
         if self._devices.quorum is not None:
             return f"the run starts once {self._devices.quorum} devices are connected"
         if self._was_absent is None:

@@ -168,14 +168,15 @@ class TallyPolicy:
         if counts.counted > 2 * f:
             return None
 
-        fix = 'set [devices] missing = "fault" if the silent devices are the attackers'
         if not devices.max_staleness:
-            problem = f"{self._describe(counts)}, but f = {f} requires {2 * f + 1} for a majority"
-            return TooFew(f"{problem}; {fix}")
-        if devices.per_round:
-            fix = "if this persists, increase [devices] per_round or max_staleness"
+            requirement = f"f = {f} requires {2 * f + 1} for an honest majority"
+            return TooFew(f"{self._describe(counts)}, but {requirement}")
+
         problem = f"only {counts.counted} of {devices.count} devices have a cached update"
-        return TooFew(f"{problem}, so attackers could be the majority; {fix}")
+        reason = f"{problem}, so attackers could be the majority"
+        if devices.per_round:
+            reason += "; if this persists, increase [devices] per_round or max_staleness"
+        return TooFew(reason)
 
     def _without_awaited(self, cohort: Cohort) -> TooFew | None:
         """Require a reply from each device in [devices] always_await, even if it is empty."""
