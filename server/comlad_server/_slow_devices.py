@@ -97,6 +97,8 @@ class SlowDevices:
         lines = []
         if absent:
             cause = "no update arrived in the other rounds; check the device log"
+            if self._has_budget:
+                cause += ", or raise [devices] wait_budget to wait longer for slow devices"
             lines.append(f"{_describe_share(absent, totals)}: {cause}")
         if unfinished:
             cause = self._unfinished_advice([self._overdue[device] for device in unfinished])

@@ -228,6 +228,8 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
     # Over a real network, the server explains the replies that it has not received.
     if unheard and totals.simulated_seconds is not None:
         key = "deadline_s" if devices.grace_factor is None else "grace"
+        if devices.wait_budget is not None:
+            key = f"wait_budget or {key}"
         warnings.append(
             f"{_share(unheard, totals)}: the replies were too slow or absent during "
             f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} to "
