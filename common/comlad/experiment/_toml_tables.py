@@ -237,6 +237,7 @@ def fixed_settings(experiment: Experiment) -> Table:
     # If rounds are skipped, the replies that a round requires affect the model.
     if not experiment.devices.skips_rounds:
         tables["devices"].pop("quorum", None)
+    if not (experiment.devices.skips_rounds and experiment.devices.always_await):
         tables["devices"].pop("always_await", None)
     return tables
 
