@@ -63,6 +63,10 @@ def main(faults: list[str]) -> None:
                     time.sleep(0.01)
             if "inflate" in kinds:
                 round.send(samples=10**6)
+            elif "claim" in kinds:
+                round.send(samples=130)
+            elif "skip" in kinds:
+                round.skip()
             elif "forget" not in kinds:
                 round.send(samples=np.ones_like(labels).sum())  # a whole float is accepted
         if "no-final-report" not in faults:

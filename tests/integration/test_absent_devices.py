@@ -1,0 +1,262 @@
+"""Runs whose devices are absent, skip rounds or are slow, as their operator sees them."""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import training_script
+from cluster import (
+    PATIENCE_S,
+    SMALL,
+    devices,
+    free_address,
+    read_rounds,
+    run_comlad,
+    serving,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
+from loopback import LoopbackServer, loopback_server
+from parity import replay
+from stranger import Stranger, request
+
+import comlad
+from comlad.coordinator import _closing, _exchanges, _stragglers
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+
+ENDLESS = 10**6
+ROBUST = SMALL | {"aggregator": {"kind": "trimmed-mean"}}
+# The last of five sites claims more than twice its samples, and then skips every round.
+SKIPPING = "claim:4:0", "skip:4:1", "skip:4:2", "skip:4:3"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial(training_script.new_model(), "initial.safetensors")
+
+
+def with_scripts(rounds: int, **devices: Any) -> dict[str, Any]:
+    return {
+        "name": "sites",
+        "rounds": rounds,
+        "preset": "fedavg",
+        "devices": devices,
+        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "aggregator": {"kind": "trimmed-mean"},
+    }
+
+
+@contextmanager
+def sites(
+    address: str, ids: Iterable[int], *faults: str
+) -> Iterator[list[subprocess.Popen[bytes]]]:
+    """A training script for each device; they are killed at the end of the block."""
+    command = [sys.executable, training_script.__file__, *faults]
+    with ExitStack() as stack:
+        processes = []
+        for device in ids:
+            variables = os.environ | {"COMLAD_SERVER": address, "COMLAD_DEVICE": str(device)}
+            process = stack.enter_context(subprocess.Popen(command, env=variables))
+            stack.callback(process.kill)
+            processes.append(process)
+        yield processes
+
+
+def test_a_run_pauses_while_the_honest_host_is_down_and_loses_nothing(tmp_path: Path) -> None:
+    settings = {"count": 10, "tolerate": 3, "deadline_s": 0.3, "repeats": 1000}
+    experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
+
+    with serving(experiment, tmp_path) as server, devices(server.address, "7-9"):
+        with devices(server.address, "0-6"):
+            wait_until(lambda: server.rounds_closed() > 5, "some rounds")
+        wait_until(lambda: server.says("disconnected"), "the end of the stream")
+        earlier = len(server.log())
+        pause = "the round stays open for devices 0, 1, 2, 3, 4, 5, 6"
+        wait_until(lambda: server.log()[earlier:].count(pause) >= 2, "two extensions")
+        closed = server.rounds_closed()
+
+        with devices(server.address, "0-6"):
+            wait_until(lambda: server.rounds_closed() > closed + 5, "further rounds")
+            server.process.terminate()
+            server.end()
+
+    records = read_rounds(server.out)
+    assert not any(0 in record["missing"] or record.get("skipped") for record in records)
+    assert summary_in(server.out)["model_sha256"] == replay(experiment, server.out, len(records))
+
+
+def test_a_run_that_stops_without_the_honest_host_can_be_resumed(tmp_path: Path) -> None:
+    address = free_address()
+    settings = {"count": 10, "tolerate": 3, "deadline_s": 1.0, "repeats": 1}
+    experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
+
+    with devices(address, "7-9") as (others,):
+        with serving(experiment, tmp_path, listen=address) as server:
+            with devices(address, "0-6"):
+                wait_until(lambda: server.rounds_closed() > 5, "some rounds")
+            status, log = server.end()
+        closed = server.rounds_closed()
+
+        resumed = experiment | {"rounds": closed + 3, "devices": settings | {"repeats": 1000}}
+        with (
+            serving(resumed, tmp_path, "--resume", listen=address) as server,
+            devices(address, "0-6"),
+        ):
+            summary = server.finish()
+            assert others.wait(PATIENCE_S) == 0
+
+    assert status == 1
+    assert "3 of 10 devices replied" in log
+    assert "resume the run once the missing devices (0, 1, 2, 3, 4, 5, 6) are back" in log
+    assert summary["resumed"] == [{"round": closed, "again": 0}]
+    assert not any(0 in record["missing"] for record in read_rounds(server.out))
+
+
+def test_a_first_start_waits_for_everybody_but_a_resume_does_not(tmp_path: Path) -> None:
+    address = free_address()
+    settings = {"count": 4, "tolerate": 1, "deadline_s": 0.3, "repeats": 1000}
+    experiment = ROBUST | {"rounds": ENDLESS, "devices": settings}
+    notice = "waiting for device 3; a first start waits for all devices, unless [devices] quorum"
+
+    with devices(address, "0-2") as (others,):
+        with serving(experiment, tmp_path, listen=address) as server:
+            wait_until(lambda: server.log().count(notice) >= 2, "two notices")
+            assert server.rounds_closed() == 0
+            with devices(address, 3):
+                wait_until(lambda: server.rounds_closed() > 5, "some rounds")
+                server.process.terminate()
+                server.end()
+        closed = server.rounds_closed()
+
+        resumed = experiment | {"rounds": closed + 3}
+        with serving(resumed, tmp_path, "--resume", "--stay=0", listen=address) as server:
+            server.finish()
+            assert others.wait(PATIENCE_S) == 0
+
+    assert [record["missing"] for record in read_rounds(server.out)[closed:]] == [[3]] * 3
+
+
+@pytest.mark.parametrize(("cap", "skipped"), [({}, 0), ({"cap": 1.0}, 3)], ids=["capped", "no cap"])
+def test_a_site_that_inflates_its_count_and_skips_cannot_use_up_a_run_unnoticed(
+    tmp_path: Path, cap: dict[str, float], skipped: int
+) -> None:
+    experiment = with_scripts(4, count=5, tolerate=1, **cap)
+
+    with (
+        serving(experiment, tmp_path) as server,
+        sites(server.address, range(5), *SKIPPING) as scripts,
+    ):
+        status, log = server.end()
+        assert [script.wait(PATIENCE_S) for script in scripts] == [0] * 5
+
+    assert sum(bool(record.get("skipped")) for record in read_rounds(server.out)) == skipped
+    assert status == (1 if skipped else 0)
+    assert ("3 of 4 rounds were skipped" if skipped else "its weight is capped") in log
+
+
+def test_the_advice_after_too_many_skipped_rounds_works(tmp_path: Path) -> None:
+    command = ["python", training_script.__file__, *SKIPPING]
+    experiment = with_scripts(4, count=5, tolerate=1, cap=1.0, command=command)
+    file = write_experiment_file(tmp_path, experiment)
+
+    def run(*options: str) -> subprocess.CompletedProcess[str]:
+        return run_comlad("run", file, "--out=out", "--resume", *options)
+
+    failed = run("--engine=processes")
+    assert failed.returncode == 1
+    assert "resume with rounds = 12, or raise max_skipped" in failed.stderr
+    assert run().returncode == 1  # resuming alone does not make it a success
+
+    assert run("--engine=inprocess", "--set=devices.max_skipped=0.75").returncode == 0
+    assert run("--engine=inprocess", "--set=rounds=12").returncode == 0
+    assert summary_in(Path("out"))["skipped"]["rounds"] == 3
+
+
+@pytest.mark.parametrize("settings", [{"tolerate": 0}, {"tolerate": 1, "always_await": [3]}])
+def test_a_slow_site_contributes_to_every_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
+) -> None:
+    for module, name in (
+        (_closing, "SHORTEST_DEADLINE_S"),
+        (_closing, "SILENCE_S"),
+        (_closing, "_NOTICE_S"),
+        (_exchanges, "SILENCE_S"),
+    ):
+        monkeypatch.setattr(module, name, 0.2)
+    experiment = with_scripts(3, count=4, repeats=1000, **settings)
+
+    with (
+        loopback_server(experiment, tmp_path) as server,
+        sites(server.address, range(4), "wait:3:1"),
+    ):
+        wait_until(Path("waiting-3").exists, "the slow round")
+        wait_until(lambda: len(notices_about(server, round=1, device=3)) >= 5, "five notices")
+        Path("continue").touch()
+        server.finish()
+
+    assert not any(3 in record["missing"] for record in read_rounds(server.out))
+
+
+def notices_about(server: LoopbackServer, round: int, device: int) -> list[dict[str, Any]]:
+    notices = [event for event in server.events if event["event"] == "long_round"]
+    return [each for each in notices if (each["round"], each["devices"]) == (round, [device])]
+
+
+def trickle(attacker: Stranger) -> None:
+    """Reply to each round correctly, but a second late."""
+    values = bytes(8 * attacker.welcome.dimension)
+    while (response := attacker.read()).WhichOneof("event") != "finished":
+        if response.WhichOneof("event") == "round":
+            time.sleep(1)
+            asked = response.round
+            parts = [{"slot": 0, "values": values}]
+            reply = {"round": asked.round, "plan_id": asked.plan_id, "parts": parts}
+            attacker.send(request(reply=reply))
+
+
+def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_stragglers, "_NOTABLE_DELAY_S", 0.5)
+    experiment = ROBUST | {"rounds": 3, "devices": {"count": 4, "tolerate": 1}}
+
+    with (
+        loopback_server(experiment, tmp_path) as server,
+        devices(server.address, "0-2"),
+        ThreadPoolExecutor() as threads,
+        Stranger(server.address, [3]) as attacker,
+    ):
+        threads.submit(trickle, attacker)
+        summary = server.finish()
+
+    logged = [event["reason"] for event in server.events if event["event"] == "warning"]
+    for warning in (logged[0], summary["warnings"][0]):
+        assert "s for device 3, while the other devices needed" in warning
+        assert "wait_budget = 1" in warning
+
+
+def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(tmp_path: Path) -> None:
+    """Without the budget, every round would wait until the distant deadline."""
+    settings = {"count": 4, "tolerate": 1, "deadline_s": 10 * PATIENCE_S, "wait_budget": 1}
+    experiment = ROBUST | {"devices": settings}
+
+    with (
+        serving(experiment, tmp_path) as server,
+        devices(server.address, "0-2"),
+        Stranger(server.address, [3]),
+    ):
+        summary = server.finish()
+
+    assert [record["missing"] for record in read_rounds(server.out)] == [[3]] * 10
+    assert summary["warnings"][0].startswith("device 3 contributed to 0 of 10 rounds")
+    assert "wait_budget" in summary["warnings"][0]
