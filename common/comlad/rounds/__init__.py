@@ -12,6 +12,7 @@ are bit-identical regardless of the order in which replies arrive and of how dev
 into processes.
 
 Read `_plan.py` first, then `_device.py` and `_server.py`, which are the two halves of a round.
+`_updates.py` contains the difference between synchronous and asynchronous rounds.
 """
 
 from comlad.rounds._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.coding import Coding
+from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
 from comlad.method import DeviceMethod, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
@@ -44,6 +45,11 @@ class UpdateCache(NamedTuple):
 
     updates: Mapping[int, CachedUpdate]
     rejected: frozenset[int] = frozenset()
+
+    def view(self) -> CacheView:
+        """The cache without its vectors, as the coordinator sees it."""
+        rounds = {device: update.round for device, update in self.updates.items()}
+        return CacheView(rounds, self.rejected)
 
 
 EMPTY_CACHE = UpdateCache({})

@@ -1,4 +1,4 @@
-"""Validate the replies of a round, and pass their vectors to the aggregator's collector.
+"""Validate the replies of a round, and pass their vectors to the `Updates` stage.
 
 Both engines, networked and in-process, deliver every reply here as bytes.
 """
@@ -14,10 +14,11 @@ from numpy.typing import NDArray
 from comlad.compression import Buffer, Payload, mask_for, read_all
 from comlad.coordinator import Coordinator, DeviceStatus, events
 from comlad.errors import MessageError, Status
-from comlad.method import Collector, Method, is_finite
-from comlad.process.memory import release, spooled
+from comlad.method import Method, is_finite
+from comlad.process.memory import release
 from comlad.rounds._hooks import RoundHook
 from comlad.rounds._plan import Plans, RoundPlan
+from comlad.rounds._updates import open_updates
 
 # A device id, and the bytes of its values and of its indices.
 Reply = tuple[int, Buffer, bytes]
@@ -49,12 +50,9 @@ class Replies:
         self.coordinator = coordinator
         self._hooks = hooks
         self.plans = {**(earlier_plans or {}), plan.round: plan}
-        self.collector: Collector = _Copies()
-        if not plan.max_staleness:
-            self.collector = method.aggregator.open(cohort.devices, plan.common_mask_key)
+        self.updates = open_updates(method, cohort, self.plans)
+        self.collector = self.updates.collector
         self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
-        self.checksums: dict[int, int] = {}  # the CRC-32 of the values, if it identifies a state
-        self.buffers: dict[int, NDArray[Any]] = {}
         self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
         self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
 
@@ -147,9 +145,9 @@ class Replies:
     def _read_buffers(self, device: int, data: bytes) -> None:
         """Store a reply's buffers. Empty data means that they are unchanged from the plan."""
         if data:
-            self.buffers[device] = read_buffers(data, self.method.initial_buffers)
+            self.updates.buffers[device] = read_buffers(data, self.method.initial_buffers)
         elif len(self.plan.buffers):
-            self.buffers[device] = self.plan_of(device).buffers
+            self.updates.buffers[device] = self.plan_of(device).buffers
 
     def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
         """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
@@ -168,7 +166,7 @@ class Replies:
         self.coordinator.handle(events.Accepted(devices))
         if self.method.state.is_identified_by_reply:
             for device, value_bytes in zip(devices, values, strict=True):
-                self.checksums[device] = zlib.crc32(value_bytes)
+                self.updates.checksums[device] = zlib.crc32(value_bytes)
         return {}
 
     def _read(self, devices: Sequence[int], sent: list[tuple[Buffer, bytes]]) -> Sequence[Payload]:
@@ -198,22 +196,6 @@ def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:
     if not np.isfinite(buffers).all():
         raise MessageError("the buffers contain infinity or NaN", key="buffers", code="not-finite")
     return buffers
-
-
-class _Copies:
-    """Collects payloads for the cache. A view would keep a whole batch or message in memory."""
-
-    def __init__(self) -> None:
-        self._payloads: dict[int, Payload] = {}
-
-    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        for device, payload in zip(devices, payloads, strict=True):
-            indices = None if payload.indices is None else payload.indices.copy()
-            values = spooled(payload.values.copy())
-            self._payloads[device] = Payload(values, value_bytes=b"", indices=indices)
-
-    def take(self, devices: Sequence[int]) -> list[Payload]:
-        return [self._payloads.pop(device) for device in devices]
 
 
 @np.errstate(over="ignore", invalid="ignore")

@@ -1,29 +1,18 @@
-"""The server's half of a round: aggregate the accepted replies and update the model.
+"""The server's half of a round: aggregate the accepted replies and update the model."""
 
-Asynchronous rounds aggregate the latest accepted update of each device, however often the device
-replies, so the aggregator never sees more than f Byzantine vectors. An update is aggregated in many
-rounds. It must therefore estimate a direction; an increment would be applied repeatedly. Caching
-follows FedVARP (Jhunjhunwala et al., UAI 2022) and, with a robust aggregator, delayed momentum
-aggregation (arXiv 2509.02970). Expiry is our addition.
-"""
-
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any
 
 import numpy as np
 
 from comlad.aggregation import Context, aggregate_buffers
-from comlad.compression import Payload
 from comlad.coordinator import Tally, TooFew
-from comlad.estimators import Vector, aggregates_messages
-from comlad.method import AggregatorInput, Method, Skipped, is_finite
-from comlad.process.memory import spooled
+from comlad.estimators import Vector
+from comlad.method import AggregatorInput, Skipped, is_finite
 from comlad.rng import RandomStream, run_generator
-from comlad.rounds._plan import EMPTY_CACHE, CachedUpdate, ServerState, UpdateCache
+from comlad.rounds._plan import ServerState
 from comlad.rounds._replies import Replies
-from comlad.rounds._states import reconstruct
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,24 +38,18 @@ def close_round(
     """Aggregate the replies, whose vectors are consumed, and return the new state and the outcome.
 
     The round is skipped if there are too few replies or the new model would not be finite. Only the
-    round number and the aggregator's state change then, and asynchronous replies are still cached.
+    round number and the aggregator's state change then, apart from what `Updates.store` keeps.
     With `measure`, the outcome includes each vector's distance from the aggregate.
     """
     method = replies.method
     plan = replies.plan
     state = replace(state, round=state.round + 1)
-    if plan.max_staleness:
-        state = _cache_replies(state, replies)
+    state = replies.updates.store(state)
     if isinstance(tally, TooFew):
         return state, Outcome(skipped=tally.reason)
 
     # `advanced` has the estimator states that become valid if the round makes a step.
-    if plan.max_staleness:
-        vectors = _cached_vectors(method, state.cache, tally.devices)
-        advanced = state
-    else:
-        vectors = replies.collector.take(tally.devices)
-        advanced = reconstruct(state, replies, tally.devices, vectors)
+    vectors, advanced = replies.updates.take(state, tally.devices)
     result = method.aggregator(vectors, _aggregator_input(state, replies, tally, measure=measure))
     del vectors  # free them before the step allocates a model
 
@@ -104,7 +87,6 @@ def close_round(
         aggregator_state=result.state,
         step_state=stepped.state,
         sent=sent,
-        cache=state.cache if plan.max_staleness else EMPTY_CACHE,
         buffers=buffers,
     )
     outcome = Outcome(
@@ -114,17 +96,6 @@ def close_round(
         update_norm=stepped.norm,
     )
     return new_state, outcome
-
-
-def _cached_vectors(method: Method, update_cache: UpdateCache, devices: Sequence[int]) -> Any:
-    """The cached updates of these devices, in the form that the aggregator stage expects."""
-    collector = method.aggregator.open(devices, mask_key=b"")
-    updates = [update_cache.updates[device] for device in devices]
-    payloads = [
-        Payload(update.values, value_bytes=b"", indices=update.indices) for update in updates
-    ]
-    collector.add(devices, payloads)
-    return collector.take(devices)
 
 
 def _aggregator_input(
@@ -155,52 +126,6 @@ def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:
     """Aggregate the buffers that came with the round's updates, including the cached ones."""
     if not len(state.buffers):
         return state.buffers
-    if replies.plan.max_staleness:
-        rows = np.array([state.cache.updates[device].buffers for device in tally.devices])
-    else:
-        rows = np.array([replies.buffers[device] for device in tally.devices])
+    rows = replies.updates.buffers_of(state, tally.devices)
     buffers = aggregate_buffers(rows, tally.weights, robust=replies.method.robust_buffers)
     return buffers.astype(state.buffers.dtype)
-
-
-def _cache_replies(state: ServerState, replies: Replies) -> ServerState:
-    """Cache the accepted replies, and evict stale updates and those of faulty devices.
-
-    The devices' estimator states advance here, even if the round then makes no step.
-    """
-    method = replies.method
-    cohort = replies.cohort
-    devices = sorted(cohort.accepted)
-    payloads = replies.collector.take(devices)
-
-    still_cached = cohort.counted - cohort.accepted
-    updates = {device: state.cache.updates[device] for device in still_cached}
-    for device, payload in zip(devices, payloads, strict=True):
-        updates[device] = CachedUpdate(
-            round=cohort.round_of(device),
-            values=payload.values,
-            indices=payload.indices,
-            buffers=replies.buffers.get(device),
-        )
-
-    if aggregates_messages(method.estimator):
-        state = reconstruct(state, replies, devices, vectors=())
-    else:  # cache the server's estimates instead of the messages
-        rows = [np.empty(method.width, method.dtype) for _ in devices]
-        for row, payload in zip(rows, payloads, strict=True):
-            payload.write_to(row)
-        state = reconstruct(state, replies, devices, vectors=rows)
-        for device, row in zip(devices, rows, strict=True):
-            values = _shared(row, state.estimator_states.get(device, {}))
-            updates[device] = updates[device]._replace(values=values, indices=None)
-
-    rejected = frozenset(cohort.faulty - cohort.excluded)
-    return replace(state, cache=UpdateCache(updates, rejected))
-
-
-def _shared(estimate: Vector, state: Mapping[str, Vector]) -> Vector:
-    """Reuse the estimator's copy of an estimate if it has one, which halves the memory."""
-    for vector in state.values():
-        if vector.dtype == estimate.dtype and np.array_equal(vector, estimate):
-            return vector
-    return spooled(estimate)

@@ -8,23 +8,18 @@ of its last accepted reply, with a checksum. Device processes keep earlier state
 
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
-import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Payload
 from comlad.estimators import (
     Estimator,
-    ServerContext,
     StateVectors,
-    aggregates_messages,
     fingerprint,
 )
 from comlad.method import StateLayout
 from comlad.rounds._plan import Assignment, LastAccepted, ServerState
-from comlad.rounds._replies import Replies
 
 
 class DeviceState(NamedTuple):
@@ -57,40 +52,6 @@ _MOST_CHECKPOINTS = 4
 
 # By device id; devices without state are omitted.
 DeviceStates = Mapping[int, DeviceState]
-
-
-def reconstruct(
-    state: ServerState, replies: Replies, devices: Sequence[int], vectors: Any
-) -> ServerState:
-    """Run the server's half of the estimator, and advance `estimator_states` and `last_accepted`.
-
-    An estimator with a server half replaces each row of the matrix `vectors` by its estimate of
-    that device's gradient. A device without an accepted reply keeps its state.
-    """
-    layout = replies.method.state
-    round_of = replies.cohort.round_of
-    estimator = layout.estimator
-    states = dict(state.estimator_states)
-    checksums = dict.fromkeys(devices, 0)
-    if not aggregates_messages(estimator):
-        for row, device in zip(vectors, devices, strict=True):
-            context = ServerContext(replies.plan_of(device).full_round, state.aggregate)
-            row[:], new_state = estimator.reconstruct(row, states.get(device, {}), context)
-            if not np.isfinite(row).all():  # such a state would never be finite again
-                del checksums[device]
-                continue
-            checksums[device] = fingerprint(new_state, estimator.replicated) or 0
-            if new_state:
-                states[device] = new_state
-    if not layout.is_stateful:
-        return state
-
-    # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.
-    accepted = {} if estimator.uses_previous else dict(state.last_accepted)
-    for device, state_checksum in checksums.items():
-        checksum = replies.checksums.get(device, state_checksum)
-        accepted[device] = LastAccepted(next_round=round_of(device) + 1, checksum=checksum)
-    return replace(state, estimator_states=states, last_accepted=accepted)
 
 
 def states_after_round(

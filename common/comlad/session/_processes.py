@@ -7,7 +7,8 @@ from comlad.coordinator import Action, Coordinator, Process, events
 from comlad.runs import Direction
 from comlad.session._rounds import OpenRound
 from comlad.session._simulated_devices import SimulatedDevices
-from comlad.wire import encode_report, parse_report, reply_bound, reply_size
+from comlad.session._simulated_updates import SimulatedUpdates
+from comlad.wire import encode_report, parse_report
 
 
 @dataclass(eq=False)
@@ -21,13 +22,13 @@ class SimulatedProcesses:
     opened: OpenRound
     coordinator: Coordinator
     devices: SimulatedDevices
+    updates: SimulatedUpdates
     processes: Sequence[Process]  # those that have not been banned
     models: dict[Process, int | None]  # the `Broadcast.model_id` that each has; updated in place
     is_replay: bool
 
     def __post_init__(self) -> None:
         self._count = self.coordinator.devices.count
-        self._deferred: set[int] = set()  # attackers that have replied, but are not computed yet
         self._models_before = dict(self.models)
 
     def send(self, actions: Iterable[Action]) -> list[Process]:
@@ -44,18 +45,14 @@ class SimulatedProcesses:
         processes = self._processes_of(devices)
         opened.broadcast.count_simulated(processes, self.models, opened.byte_count)
         self.models.update(dict.fromkeys(processes, opened.broadcast.model_id))
-        if opened.plan.max_staleness:
-            self.devices.compute(devices)
+        self.updates.send(devices)
         return groups
 
     def message_bytes(self, process: Process) -> tuple[int, int]:
         """The sizes of the Round and the Reply of a process that was just sent the open round."""
         opened = self.opened
         down = opened.broadcast.size(process, self._models_before[process])
-        if not self.devices.deferred.isdisjoint(process):  # their replies are not computed yet
-            return down, reply_bound(opened.replies.method, len(process))
-        payloads = [self.devices.payloads.get(device) for device in process]
-        return down, reply_size(opened.plan, payloads)
+        return down, self.updates.reply_bytes(process)
 
     def receive(self, groups: Iterable[Process]) -> None:
         """Pass the updates of these groups to the server, unless they have expired.
@@ -66,12 +63,7 @@ class SimulatedProcesses:
         devices = self._asked([group for group in groups if not owed[group].is_expired])
         if declined := devices & self.devices.declined:
             self.coordinator.handle(events.Declined(declined))
-
-        # Attacks on the cache are computed last. Until then they count toward the quorum.
-        if deferred := devices & self.devices.deferred & self.opened.cohort.expected:
-            self._deferred |= deferred
-            self.coordinator.handle(events.Accepted(deferred))
-        self._receive(devices - self.devices.deferred)
+        self._receive(self.updates.receive(devices))
 
     def deliver(self, arrivals: Mapping[Process, float]) -> list[Process]:
         """Deliver replies at their times, and return the groups that are sent the open round."""
@@ -94,10 +86,9 @@ class SimulatedProcesses:
 
     def finish(self) -> None:
         """Compute and deliver the attacks that wait for the end of the round."""
-        if self._deferred:
-            self.devices.compute_deferred(self._deferred)
-            self.coordinator.handle(events.Retracted(self._deferred))
-            self._receive(self._deferred)
+        senders = self.updates.finish()
+        if senders:
+            self._receive(senders)
 
     def _asked(self, groups: Iterable[Process]) -> set[int]:
         """The devices that owe a reply in these groups."""

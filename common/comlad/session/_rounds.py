@@ -1,6 +1,6 @@
 """A round as a session sees it: while it waits for replies, and once it has closed."""
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from comlad.rounds import Outcome, Replies, ServerState
@@ -44,15 +44,7 @@ class ClosedRound(NamedTuple):
     def participation(self) -> Participation:
         """The outcome for each device, without the fields of hooks."""
         cohort = self.opened.cohort
-        max_staleness = self.opened.plan.max_staleness
-        arrived: Set[int] = set()
-        sent: Set[int] = set()
-        if max_staleness:
-            # A hostile device may reply to the open round without having been sent it.
-            arrived = cohort.arrived | cohort.accepted
-            replied_to_this_round = arrived - cohort.earlier_rounds.keys()
-            sent = cohort.sent | replied_to_this_round
-
+        timing = self.opened.replies.updates.timing()
         return Participation(
             missing=frozenset(cohort.missing - self.pending),
             rejected=dict(cohort.rejected),
@@ -62,9 +54,9 @@ class ClosedRound(NamedTuple):
             held_out=self.opened.held_out,
             excluded=frozenset(cohort.excluded),
             steps=cohort.steps,
-            max_staleness=max_staleness,
-            sent=frozenset(sent),
-            arrived={device: cohort.round_of(device) for device in arrived},
+            max_staleness=self.opened.plan.max_staleness,
+            sent=timing.sent,
+            arrived=timing.arrived,
             pending=self.pending,
             too_late=cohort.too_late,
             attack_sees_cache=self.opened.attack_sees_cache,

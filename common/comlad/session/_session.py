@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from comlad.coordinator import CacheView, Coordinator
+from comlad.coordinator import Coordinator
 from comlad.errors import RoundError
 from comlad.estimators import Vector
 from comlad.method import Method
@@ -195,10 +195,7 @@ class Session:
 
     def open_round(self, candidates: _Ids | None = None) -> OpenRound:
         """Open and plan the next round. A replay passes the recorded participants."""
-        cache = self.state.cache
-        cached_rounds = {device: update.round for device, update in cache.updates.items()}
-        view = CacheView(cached_rounds, cache.rejected)
-        cohort = self.coordinator.open(self.state.round, view, candidates)
+        cohort = self.coordinator.open(self.state.round, self.state.cache.view(), candidates)
         plan = plan_round(
             self.method,
             self.state,

@@ -18,6 +18,7 @@ from comlad.session._processes import SimulatedProcesses
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._session import Job, Session
 from comlad.session._simulated_devices import Observer, SimulatedDevices
+from comlad.session._simulated_updates import simulate_updates
 from comlad.session._snapshot import Snapshot
 from comlad.wire import (
     count_state_message,
@@ -102,17 +103,17 @@ class Simulation:
         self._disconnect(coordinator.roster.departed(round))
 
         opened = session.open_round(recorded.participants)
-        opened.attack_sees_cache = recorded.attack_sees_cache
-        if not source.is_replay:
-            opened.attack_sees_cache = bool(opened.plan.max_staleness and self._devices.omniscient)
         actions = source.broadcast(opened, coordinator)
         self._claim_samples(opened, recorded)
         self._devices.open(opened, recorded)
+        updates = simulate_updates(self._devices, opened, recorded, is_replay=source.is_replay)
+        updates.open()
 
         network = SimulatedProcesses(
             opened=opened,
             coordinator=coordinator,
             devices=self._devices,
+            updates=updates,
             processes=self._processes,
             models=self._models,
             is_replay=source.is_replay,
@@ -125,7 +126,7 @@ class Simulation:
         closed = session.close_round(opened)
         if self.auditor is not None:
             self._audit(self.auditor, opened.byte_count, recorded)
-        self._devices.close(opened.cohort, closed.state, closed.pending)
+        updates.close(closed.state, closed.pending)
         return closed
 
     def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
