@@ -25,6 +25,7 @@ from comlad.config import error_context, require
 from comlad.coordinator import events
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
+from comlad.method import Extras
 from comlad.rounds import (
     Arithmetic,
     RoundPlan,
@@ -186,6 +187,12 @@ def _check_evidence(
     recorded = _recorded_digests(history, device, round)
     _require(digests == recorded, f"the evidence differs from the record: {sentence}")
 
+    extras = Extras.of(history[round].extras)
+    _require(case.assignment.extras == extras, f"the evidence has the wrong extras: {sentence}")
+    # Older evidence does not state `max_staleness`, which is then read as 0.
+    has_staleness = case.assignment.max_staleness in (0, history[round].max_staleness)
+    _require(has_staleness, f"the evidence has the wrong max_staleness: {sentence}")
+
     is_planned = _is_planned(case, prepared, earlier=history[:round])
     _require(is_planned, f"the evidence has the wrong task: {sentence}")
 
@@ -324,7 +331,7 @@ def _replay_server(
 
     for round, recorded in enumerate(participation):
         arrivals.begin(round, coordinator)
-        opened = session.open_round(recorded.participants)
+        opened = session.open_round(recorded.participants, recorded.extras)
         arrivals.broadcast(opened, coordinator)
         coordinator.handle(events.Claimed(recorded.samples))
         for device in recorded.recovered:

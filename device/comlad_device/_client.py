@@ -328,7 +328,13 @@ class Client:
             group = _with_evaluator(group, welcome, own_data)
 
         dtype = group.method.local.objective.dtype
-        decoder = RoundDecoder(welcome, dtype, self._model, group.method.initial_buffers)
+        decoder = RoundDecoder(
+            welcome,
+            dtype,
+            copy=self._model,
+            buffers=group.method.initial_buffers,
+            extra_fields=group.method.local.extra_fields,
+        )
         return _Joined(decoder=decoder, group=group, claims=claims, welcome=welcome)
 
     def _accept_welcome(self, sent: pb.Welcome) -> Welcome:

@@ -21,6 +21,7 @@ from comlad.compression import Buffer
 from comlad.coordinator import Cohort
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
+from comlad.method import Extras
 from comlad.problems import Arrays
 from comlad.rounds import (
     NO_STATE,
@@ -235,6 +236,8 @@ class Case:
             "subsets": assignment.task_subsets(coding)[0].tolist(),
             "mask_key": assignment.mask_key(0).hex(),
             "full_round": assignment.full_round,
+            "max_staleness": assignment.max_staleness,
+            "extras": assignment.extras.to_json(),
             "last_accepted": assignment.last_accepted,
             "steps": len(assignment.steps[0]) if assignment.steps else assignment.steps,
             "states": vector_names,
@@ -256,6 +259,8 @@ class Case:
             subsets=np.array([values["subsets"]]),
             common_mask_key=bytes.fromhex(values["mask_key"]),
             full_round=values["full_round"],
+            max_staleness=values.get("max_staleness", 0),
+            extras=Extras.of(values.get("extras", {})),
             last_accepted=last_accepted,
             steps=[range(values["steps"])] if values.get("steps") else None,
         )

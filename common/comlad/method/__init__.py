@@ -24,6 +24,7 @@ from comlad.method._downlink import (
     add_change,
     model_checksum,
 )
+from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extras
 from comlad.method._local_steps import COUNTERS, Local
 from comlad.method._local_update import (
     SAMPLES_TRAILER_BYTES,
@@ -47,13 +48,17 @@ from comlad.method._tasks import Sampling, Steps, TaskBatch
 __all__ = [
     "COUNTERS",
     "MASK_KEY_BYTES",
+    "MAX_EXTRAS_BYTES",
     "MAX_UPDATES",
+    "NO_EXTRAS",
     "SAMPLES_TRAILER_BYTES",
     "AggregatorInput",
     "Collector",
     "DeviceMethod",
     "Downlink",
     "DownlinkStage",
+    "ExtraFields",
+    "Extras",
     "Local",
     "LocalResult",
     "LocalUpdate",

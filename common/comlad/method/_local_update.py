@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
-from typing import Any, NamedTuple, Protocol, Self, cast
+from typing import Any, ClassVar, NamedTuple, Protocol, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +18,7 @@ from comlad.coding import Coding
 from comlad.compression import Payload
 from comlad.config import has_shortcut
 from comlad.estimators import LAST_MODEL, Estimator, LocalGradient, StateVectors, Vector
+from comlad.method._extras import ExtraFields
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
 from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
@@ -57,6 +58,9 @@ class LocalUpdate:
     minibatches: Minibatches = field(default_factory=Minibatches)
     settings: Local = field(default_factory=Local)
     evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
+
+    # The fields that this stage reads from `TaskBatch.extras`. A device refuses all others.
+    extra_fields: ClassVar[ExtraFields] = {}
 
     @property
     def update_objective(self) -> Objective:
@@ -229,8 +233,8 @@ class Script(Protocol):
     def start(self, round: int, base: bytes, model: Vector, buffers: Vector) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
 
-        `base` is a digest of the global model and its buffers. The round alone does not identify
-        them, because a restarted server may repeat a round with a different model.
+        `base` is a digest of the global model, its buffers and the plan's extras. The round alone
+        does not identify them, because a restarted server may repeat it with a different model.
         """
 
     def result(self) -> ScriptResult:
@@ -264,6 +268,7 @@ class ScriptUpdate(LocalUpdate):
 
         base = sha256(np.ascontiguousarray(batch.model).data)
         base.update(batch.buffers.tobytes())
+        base.update(batch.extras.data)
 
         # Start all scripts before waiting for any, so that they train concurrently.
         updates = []

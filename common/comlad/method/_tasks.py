@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from comlad.config import PositiveInt32, Validated, invalid
 from comlad.estimators import Vector
+from comlad.method._extras import NO_EXTRAS, Extras
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
@@ -65,6 +66,7 @@ class TaskBatch:
     samples: Samples | None = None
     steps: Sequence[Steps] | None = None
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
+    extras: Extras = NO_EXTRAS
 
     def samples_of(self, row: int) -> Samples | None:
         """The minibatches of one device, one per subset; None for all samples."""

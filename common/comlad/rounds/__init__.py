@@ -43,6 +43,7 @@ from comlad.rounds._plan import (
     plan_round,
 )
 from comlad.rounds._replies import Replies, read_buffers
+from comlad.rounds._saved_plans import plan_from_arrays, plan_to_arrays
 from comlad.rounds._server import Outcome, close_round
 from comlad.rounds._states import (
     NO_STATE,
@@ -85,7 +86,9 @@ __all__ = [
     "device_messages",
     "is_omniscient",
     "overheard",
+    "plan_from_arrays",
     "plan_round",
+    "plan_to_arrays",
     "process_groups",
     "read_buffers",
     "run_devices",

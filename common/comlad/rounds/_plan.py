@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,13 +11,16 @@ from numpy.typing import NDArray
 from comlad.coding import Coding
 from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
-from comlad.method import DeviceMethod, Method, SentModel, Steps
+from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
 from comlad.rng import RandomStream, run_generator
 from comlad.steps import StepState
 
 _Indices = NDArray[np.intp]
 _Ids = tuple[int, ...]
+
+# A key in the metadata of a plan's field: the field is not saved, as only the broadcast needs it.
+BROADCAST_ONLY = "broadcast_only"
 
 
 class LastAccepted(NamedTuple):
@@ -74,7 +77,10 @@ class ServerState:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Assignment:
-    """The part of a round's plan that one device process receives, with one row per device."""
+    """The part of a round's plan that one device process receives, with one row per device.
+
+    The protocol fixes these fields. To send a new value to the devices, put it in `extras`.
+    """
 
     round: int
     plan_id: int  # 32 random bits that every reply to this plan repeats
@@ -90,6 +96,7 @@ class Assignment:
     steps: Sequence[Steps] | None = None  # None if all devices take all K local steps; not sent
     max_staleness: int = 0  # the number of later rounds in which a reply may still count
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)  # shape (B,)
+    extras: Extras = NO_EXTRAS
 
     def task_subsets(self, coding: Coding) -> _Indices:
         """The subsets of each device's task, shape (rows, d)."""
@@ -120,7 +127,7 @@ class RoundPlan(Assignment):
     """The plan for all N devices; row i belongs to device i."""
 
     participants: _Ids | None = None  # ascending; None means all
-    sent: SentModel | None = None
+    sent: SentModel | None = field(default=None, metadata={BROADCAST_ONLY: True})
     checksum: int | None = None  # the `model_checksum` against which devices verify their copy
     omits_identity: bool = False  # the permutation is not sent while it is the identity
 
@@ -137,32 +144,30 @@ class RoundPlan(Assignment):
         """The part of the plan for the process that runs these devices."""
         slots = self.slots_for(devices)
         rows = list(devices) if slots is None else [devices[slot] for slot in slots]
-        last_accepted = None
+
+        values = {name: getattr(self, name) for name in _ASSIGNMENT_FIELDS}
+        values["slots"] = slots
+        values["tasks"] = self.tasks[rows]
+        if self.subsets is not None:
+            values["subsets"] = self.subsets[rows]
+        if self.mask_keys:
+            values["mask_keys"] = tuple(self.mask_keys[row] for row in rows)
         if self.last_accepted is not None:
-            last_accepted = tuple(self.last_accepted[row] for row in rows)
+            values["last_accepted"] = tuple(self.last_accepted[row] for row in rows)
+        return Assignment(**values)
 
-        return Assignment(
-            round=self.round,
-            plan_id=self.plan_id,
-            model=self.model,
-            permutation=self.permutation,
-            tasks=self.tasks[rows],
-            subsets=None if self.subsets is None else self.subsets[rows],
-            common_mask_key=self.common_mask_key,
-            mask_keys=tuple(self.mask_keys[row] for row in rows) if self.mask_keys else (),
-            full_round=self.full_round,
-            last_accepted=last_accepted,
-            max_staleness=self.max_staleness,
-            buffers=self.buffers,
-            slots=slots,
-        )
 
+_ASSIGNMENT_FIELDS = tuple(each.name for each in fields(Assignment))
 
 Plans = Mapping[int, RoundPlan]  # by round
 
 
 def plan_round(
-    method: Method, state: ServerState, participants: _Ids | None = None, max_staleness: int = 0
+    method: Method,
+    state: ServerState,
+    participants: _Ids | None = None,
+    max_staleness: int = 0,
+    extras: Extras = NO_EXTRAS,
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = run_generator(method.seed, RandomStream.PLAN, state.round)
@@ -195,6 +200,7 @@ def plan_round(
         last_accepted=last_accepted,
         max_staleness=max_staleness,
         buffers=state.buffers,
+        extras=extras,
         participants=participants,
         sent=state.sent,
         checksum=checksum,

@@ -156,6 +156,7 @@ class Participation:
     too_late: Mapping[int, int] = field(default_factory=dict)  # had expired when they arrived
     attack_sees_cache: bool = False  # over a network, omniscient attackers cannot see it
     reports: Mapping[int, SiteReport] = field(default_factory=dict)  # new since the last round
+    extras: Mapping[str, Any] = field(default_factory=dict)  # the extra fields of the round's plan
     was_networked: bool = field(default=False, compare=False)  # set only when read from a file
 
     def accepted(self, count: int) -> set[int]:
@@ -184,6 +185,7 @@ class Participation:
             "too_late": _with_string_keys(self.too_late),
             "max_staleness": self.max_staleness,
             "attack_sees_cache": self.attack_sees_cache,
+            "extras": dict(self.extras),
             "claimed": _non_empty(claims),
         }
         line.update(_non_empty(optional))
@@ -217,6 +219,7 @@ class Participation:
             too_late=_with_int_keys(line.get("too_late", {})),
             attack_sees_cache=line.get("attack_sees_cache", False),
             reports={int(device): SiteReport(**report) for device, report in reports.items()},
+            extras=dict(line.get("extras", {})),
             was_networked="phases" in line,
         )
 

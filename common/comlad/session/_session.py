@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from comlad.coordinator import Coordinator
-from comlad.errors import RoundError
+from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
-from comlad.method import Method
+from comlad.method import Extras, Method
 from comlad.network import Fleet
 from comlad.rounds import (
     DeviceGroup,
@@ -87,6 +87,9 @@ class Job(Protocol):
 
     def initial_buffers(self) -> Vector:
         """The buffers of x_0, shape (B,)."""
+
+    def plan_extras(self, state: ServerState) -> Mapping[str, Any]:
+        """The extra fields of the plan of round `state.round`, as JSON values by name."""
 
     def coordinator(
         self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
@@ -193,14 +196,27 @@ class Session:
         self._latest = self._capture(self.state, self.coordinator.roster.samples)
         self._recorded = self._latest
 
-    def open_round(self, candidates: _Ids | None = None) -> OpenRound:
-        """Open and plan the next round. A replay passes the recorded participants."""
+    def open_round(
+        self, candidates: _Ids | None = None, extras: Mapping[str, Any] | None = None
+    ) -> OpenRound:
+        """Open and plan the next round. A replay passes the recorded participants and extras.
+
+        Raises:
+            RoundError: The devices would refuse the plan's extras.
+        """
+        plan_extras = Extras.of(self._job.plan_extras(self.state) if extras is None else extras)
+        try:
+            plan_extras.check(self.method.local.extra_fields)
+        except MessageError as error:
+            raise RoundError(f"round {self.state.round}: {error}", code="mismatch") from error
+
         cohort = self.coordinator.open(self.state.round, self.state.cache.view(), candidates)
         plan = plan_round(
             self.method,
             self.state,
             participants=cohort.participants,
             max_staleness=self.coordinator.devices.max_staleness,
+            extras=plan_extras,
         )
         for hook in self.hooks:
             plan = hook.opened(plan, self.state, cohort, self.plans)

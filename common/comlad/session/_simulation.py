@@ -102,7 +102,8 @@ class Simulation:
         recorded = source.begin(round, coordinator)
         self._disconnect(coordinator.roster.departed(round))
 
-        opened = session.open_round(recorded.participants)
+        extras = recorded.extras if source.is_replay else None
+        opened = session.open_round(recorded.participants, extras)
         actions = source.broadcast(opened, coordinator)
         self._claim_samples(opened, recorded)
         self._devices.open(opened, recorded)
@@ -202,7 +203,7 @@ class Simulation:
         if arrivals:  # the sizes of the downloads affect the arrivals, and thus the model
             clock["models"] = list(self._models.items())
             bases = session.state.sent, session.delta_base
-        self._recorded_transit = dict(coordinator.pending), session.plans, clock, bases
+        self._recorded_transit = session.plans, clock, bases
         self.recorded = session.state.round
 
     def _restore_transit(self, snapshot: Snapshot) -> None:
@@ -211,7 +212,7 @@ class Simulation:
         clock = snapshot.summary.get("clock")
         if not clock:
             return
-        session.plans = snapshot.busy_plans(session.method, session.state)
+        session.plans = snapshot.busy_plans()
         session.coordinator.restore(clock["coordinator"])
         if clock["arrivals"]:
             self.arrivals.restore(clock["arrivals"])

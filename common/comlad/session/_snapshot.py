@@ -20,7 +20,9 @@ from comlad.rounds import (
     RoundPlan,
     ServerState,
     UpdateCache,
+    plan_from_arrays,
     plan_round,
+    plan_to_arrays,
 )
 from comlad.runs import Totals
 
@@ -137,7 +139,6 @@ class Snapshot:
 
     def with_transit(
         self,
-        busy: Mapping[int, int],
         plans: Mapping[int, RoundPlan],
         clock: Mapping[str, Any],
         bases: tuple[SentModel | None, RoundPlan | None],
@@ -145,25 +146,14 @@ class Snapshot:
         """Add the state of a simulation whose messages may still be in transit.
 
         Args:
-            busy: The round on which each busy device works, by device id.
-            plans: The plans of these rounds.
+            plans: The plans that busy devices were sent, by round.
             clock: The state of the simulated clock; empty if there is none.
             bases: The models to which the next downloads may be relative: the state of a
                 compressed downlink, and the plan for a lossless delta.
         """
         sent, delta_base = bases
-        in_transit = {
-            round: {
-                "devices": np.array([device for device in busy if busy[device] == round]),
-                "model": plan.model,
-                "buffers": plan.buffers if len(plan.buffers) else None,
-                "permutation": plan.permutation,
-                "full_round": np.array([int(plan.full_round)]),
-            }
-            for round, plan in plans.items()
-        }
         tree = {
-            "busy": in_transit,
+            "busy": {round: plan_to_arrays(plan) for round, plan in plans.items()},
             "downlink": None if sent is None else sent.to_arrays(updates=len(sent.updates)),
             "delta_base": None if delta_base is None else delta_base.model,
         }
@@ -178,21 +168,10 @@ class Snapshot:
         previous_plan = plan_round(method, replace(state, round=self.round - 1))
         return replace(previous_plan, model=model)
 
-    def busy_plans(self, method: Method, state: ServerState) -> dict[int, RoundPlan]:
-        """The plans by round, with the busy devices as participants; `state` is the server's."""
-        plans = {}
-        for round, saved in _group(self._under("busy")).items():
-            # The rest follows from the seed, and a busy device's last accepted reply is unchanged.
-            devices = tuple(sorted(saved["devices"].tolist()))
-            plan = plan_round(method, replace(state, round=int(round)), devices, max_staleness=1)
-            plans[plan.round] = replace(
-                plan,
-                model=saved["model"],
-                buffers=saved.get("buffers", NO_BUFFERS),
-                permutation=saved.get("permutation"),
-                full_round=bool(saved["full_round"][0]),
-            )
-        return plans
+    def busy_plans(self) -> dict[int, RoundPlan]:
+        """The plans that busy devices were sent, by round."""
+        saved = _group(self._under("busy"))
+        return {int(round): plan_from_arrays(arrays) for round, arrays in saved.items()}
 
     def absent(self) -> set[int]:
         """The devices that were not connected when the last round closed."""

@@ -228,6 +228,7 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
         max_staleness=plan.max_staleness,
         model_id=0 if plan.sent is None else plan.sent.id,
         buffers=plan.buffers.tobytes(),
+        extras=plan.extras.data,
     )
     # Even with fixed tasks, audits change the permutation when they exclude a device.
     permutation = plan.permutation

@@ -11,8 +11,11 @@ from comlad.compression import Payload, decode_indices, mask_for, mask_scope
 from comlad.errors import MessageError
 from comlad.method import (
     MASK_KEY_BYTES,
+    MAX_EXTRAS_BYTES,
     MAX_UPDATES,
     Downlink,
+    ExtraFields,
+    Extras,
     SentModel,
     add_change,
     model_checksum,
@@ -57,7 +60,8 @@ class RoundDecoder:
     """Decodes the messages after Welcome, on one stream and on those that resume it.
 
     Models are converted to `dtype`, the type of the gradients. `copy` is needed in a run with
-    [downlink] bits, and `buffers` are the `initial_buffers` of the method.
+    [downlink] bits, and `buffers` are the `initial_buffers` of the method. `extra_fields` are those
+    of its local update; by default, a Round must not have any extras.
     """
 
     def __init__(
@@ -66,7 +70,9 @@ class RoundDecoder:
         dtype: DTypeLike = np.float64,
         copy: "ModelCopy | None" = None,
         buffers: _Model = NO_BUFFERS,
+        extra_fields: ExtraFields | None = None,
     ) -> None:
+        self._extra_fields = extra_fields or {}
         self._copy = copy
         self._buffers = buffers
         self._dimension = welcome.dimension
@@ -96,7 +102,9 @@ class RoundDecoder:
         device_bytes = subset_bytes + 45
         model_bytes = 8 * self._dimension + self._buffers.nbytes
         framing_bytes = 256
-        return model_bytes + subset_bytes + self._slot_count * device_bytes + framing_bytes
+        extras_bytes = MAX_EXTRAS_BYTES if self._extra_fields else 0
+        shared_bytes = model_bytes + subset_bytes + extras_bytes + framing_bytes
+        return shared_bytes + self._slot_count * device_bytes
 
     @property
     def incomplete(self) -> pb.Resume | None:
@@ -207,6 +215,8 @@ class RoundDecoder:
         else:
             permutation = self._identity
         self._check_mask_keys(message, participants)
+        extras = Extras(message.extras)
+        extras.check(self._extra_fields)
 
         if model is None:
             model = self._decode_model(message)
@@ -232,6 +242,7 @@ class RoundDecoder:
             slots=slots,
             max_staleness=message.max_staleness,
             buffers=read_buffers(message.buffers, self._buffers),
+            extras=extras,
         )
 
     def _decode_slots(self, message: pb.Round) -> tuple[int, ...] | None:
