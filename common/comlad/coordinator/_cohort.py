@@ -287,6 +287,10 @@ class MutableCohort(Cohort):
             if self.round_of(device) >= oldest_round:
                 self._pending[device] = self.round_of(device)
 
+    def drop_pending(self) -> None:
+        """Stop counting on the replies in transit, because the round has ended with a rollback."""
+        self._pending.clear()
+
     def _move(
         self, devices: set[int], sources: Iterable[DeviceStatus], target: DeviceStatus
     ) -> None:

@@ -53,6 +53,7 @@ class Coordinator:
 
         self._start: StartPolicy | None = StartPolicy(policy.devices, was_absent)
         self._cohort: MutableCohort | None = None  # while a round is open
+        self._last_closed: MutableCohort | None = None
         self._wait: RoundWait | None = None  # from the broadcast of the open round on
         self._wakeup = 0.0  # while there is no `_wait`
         self._next_notice: float | None = None  # while the run waits for devices to connect
@@ -128,6 +129,7 @@ class Coordinator:
         assert cohort is not None
         cohort.close(oldest_round=cohort.round + 1 - self.devices.max_staleness)
         self._pending = dict(cohort.pending)
+        self._last_closed = cohort
         self._cohort = None
         self._wait = None
         self._wakeup = self._now
@@ -334,7 +336,7 @@ class Coordinator:
             case events.ReplyLost(process):
                 self._forget_pending(process)
             case events.RolledBack():
-                self._pending = {}
+                self._rolled_back()
             case events.Claimed(samples):
                 if self._policy.weigh is not None:
                     self._roster.claim(samples)
@@ -502,6 +504,12 @@ class Coordinator:
                 self._cohort.give_up(exchange.process)
                 self._release_idle([exchange.process])
         return events.Abandon(exchange.process)
+
+    def _rolled_back(self) -> None:
+        """Drop the replies in transit. Hooks and the record must agree that none is pending."""
+        self._pending = {}
+        if self._last_closed is not None:
+            self._last_closed.drop_pending()
 
     def _forget_pending(self, process: Process) -> None:
         for device in process:
