@@ -13,7 +13,15 @@ _MAX_PORT = 65535
 
 
 def parse_ids(option: str, text: str) -> tuple[int, ...]:
-    """Parse up to a million distinct IDs such as "3" or "0,4-6", keeping their order."""
+    """Parse a list of device IDs such as "3" or "0,4-6", and keep their order.
+
+    Args:
+        option: The option or key that has this value, which errors name.
+        text: Comma-separated IDs and ranges. A range includes both of its ends.
+
+    Raises:
+        ConfigError: The text is malformed, repeats an ID, or lists more than a million IDs.
+    """
     ranges = parse_ranges(option, text)
     count = sum(len(span) for span in ranges)
     require(count <= _MAX_IDS, option, text, "must list at most a million IDs")
@@ -25,7 +33,13 @@ def parse_ids(option: str, text: str) -> tuple[int, ...]:
 
 
 def parse_ranges(option: str, text: str) -> tuple[range, ...]:
-    """Parse IDs like `parse_ids`, but return ranges and do not limit their size."""
+    """Parse device IDs like `parse_ids`, but return one range for each comma-separated part.
+
+    The number of IDs is not limited.
+
+    Raises:
+        ConfigError: The text is malformed or repeats an ID. The error names `option`.
+    """
     ranges = []
     for part in text.split(","):
         match = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
@@ -45,7 +59,7 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
 
 
 def write_ids(ids: Iterable[int]) -> str:
-    """Format distinct IDs for `parse_ids`, for example as "0,4-6"."""
+    """Return distinct IDs as sorted text that `parse_ids` accepts, such as "0,4-6"."""
     ranges: list[tuple[int, int]] = []
     for device in sorted(ids):
         if ranges:
@@ -78,7 +92,10 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_loopback(address: str) -> bool:
-    """Return True if HOST:PORT is a loopback address. The only such host name is localhost."""
+    """Return True if the host of HOST:PORT is "localhost" or a loopback IP address.
+
+    Host names are not resolved, so the result is False for every other name.
+    """
     host, _, _ = address.rpartition(":")
     if host == "localhost":
         return True

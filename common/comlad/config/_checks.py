@@ -8,7 +8,7 @@ from pathlib import Path
 
 from comlad.errors import ConfigError, ErrorCode
 
-# The end of an error message.
+# An error message continues with this text after naming the thing that needs PyTorch.
 NEEDS_PYTORCH = (
     "requires PyTorch; run pip install torch, or for the smaller CPU build "
     "pip install torch --index-url https://download.pytorch.org/whl/cpu"
@@ -27,10 +27,10 @@ def invalid(
         hint: The reason or the fix, unless it is obvious.
         code: The code of the error.
     """
-    message = f"{key} {requirement}, but is {_as_written(value)}"
+    message = f"{key} {requirement}, but is {_format_value(value)}"
     if hint:
         message += f"; {hint}"
-    return ConfigError(message, key=_dotted(key), code=code)
+    return ConfigError(message, key=_dotted_key(key), code=code)
 
 
 def require(
@@ -42,13 +42,20 @@ def require(
     *,
     code: ErrorCode = "invalid-value",
 ) -> None:
-    """Raise the error of `invalid` unless the condition holds."""
+    """Raise ConfigError unless the condition holds; `invalid` documents the other arguments."""
     if not condition:
         raise invalid(key, value, requirement, hint, code=code)
 
 
 def require_packages(purpose: str, *modules: str, key: str = "") -> None:
-    """Raise ConfigError unless the optional modules that `purpose` needs are installed."""
+    """Raise ConfigError unless some optional modules are installed. They are not imported.
+
+    Args:
+        purpose: The feature that needs the modules, such as "loading results". It is the subject of
+            the error message.
+        modules: The import names of the modules.
+        key: The setting or option to which the error is attributed.
+    """
     package_names = {"sklearn": "scikit-learn"}
     missing = []
     for module in modules:
@@ -82,14 +89,16 @@ def read_file(path: Path) -> bytes:
 def error_context(place: str) -> Iterator[None]:
     """Prefix the message of every ConfigError raised inside with a place, such as "[coding]".
 
-    A place that names a table, a key or an option also becomes a prefix of the error's key.
+    If the place names a table, a key or an option, it is also prepended to the error's key. For
+    example, the key "load" becomes "coding.load" in the place "[coding]".
     """
     try:
         yield
     except ConfigError as error:
-        key = _nested_key(_dotted(place), error.key)
+        key = _nested_key(_dotted_key(place), error.key)
 
-        # These messages do not continue the sentence, as in "before: unknown preaggregator".
+        # Most messages continue the place, as in "[coding] load must be …". An error about a name
+        # starts a new sentence and needs a colon, as in "before: unknown preaggregator".
         starts_sentence = error.code in ("unknown-name", "renamed")
         needs_colon = starts_sentence and not place.endswith(("]", ")", ":"))
         prefix = f"{place}:" if needs_colon else place
@@ -104,8 +113,11 @@ def _nested_key(outer: str, key: str) -> str:
     return f"{outer}.{key}" if key else outer
 
 
-def _dotted(place: str) -> str:
-    """The key "coding.load" for "[coding] load"; empty if the place is not a key or an option."""
+def _dotted_key(place: str) -> str:
+    """Convert a place such as "[coding] load" to the key "coding.load".
+
+    The result is empty if the place names neither a table, a key nor an option.
+    """
     table = r"\[+([\w.]+)\]+ ?"  # "[coding] " or "[[compressor]]"
     key = r"([\w.-]*)"
     value = r" = .*:"  # as in "kind = 'krum':"
@@ -115,7 +127,7 @@ def _dotted(place: str) -> str:
     return ".".join(part for part in match.groups() if part)
 
 
-def _as_written(value: object) -> str:
+def _format_value(value: object) -> str:
     """Format a value with TOML's spelling of booleans and lists."""
     if isinstance(value, bool):
         return str(value).lower()

@@ -1,9 +1,11 @@
 """Convert TOML tables to frozen dataclasses and back.
 
-The dataclass is the schema: its fields are the keys, with their types and defaults, and its
-`__post_init__` checks the values; `Validated` does that for the number types with a range. A field
-whose type is a dataclass is a nested table. That class may define its own `from_table(table)` and
-`to_table()`.
+The dataclass is the schema: its fields define the keys, their types and their defaults. Its
+`__post_init__` method checks the values. A dataclass that inherits from `Validated` gets these
+checks for all fields whose type declares a range, such as `PositiveInt`.
+
+A field whose type is itself a dataclass is read from a nested table. A nested class can customize
+the conversion by defining the methods `from_table(table)` and `to_table()`.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -30,10 +32,11 @@ from comlad.config._names import check_renamed_value, unknown
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
-# Resolving annotations would otherwise take most of the time of reading an experiment.
+# The cache matters, because resolving annotations is the slowest part of reading an experiment.
 _type_hints = lru_cache(256)(get_type_hints)
 
-# Number types with a range. Each has a predicate, and the requirement for the error message.
+# These number types declare a range. `Validated` calls the predicate on a field's value, and puts
+# the text in the error message if the predicate is false.
 PositiveInt = Annotated[int, lambda x: x >= 1, "must be at least 1"]
 PositiveInt32 = Annotated[int, lambda x: 1 <= x < 2**31, "must be from 1 to 2^31 − 1"]
 NonNegativeInt = Annotated[int, lambda x: x >= 0, "must be at least 0"]
@@ -54,7 +57,8 @@ def read_fields(
         cls: The schema.
         table: A parsed TOML table.
         also: Keys that the caller reads itself. The error for an unknown key lists them too.
-        name: The name of the table in an experiment file, which improves the suggestions.
+        name: The name of the table in an experiment file. It selects the suggestions for an
+            unknown key.
 
     Raises:
         ConfigError: A key is unknown or missing, or a value has the wrong type or range.
@@ -78,19 +82,25 @@ def read_fields(
 def write_fields(value: object) -> dict[str, Any]:
     """Convert a dataclass to a table for `read_fields`, omitting fields that are None."""
     table = {field.name: getattr(value, field.name) for field in fields(value)}  # type: ignore[arg-type]
-    return {key: _written(item) for key, item in table.items() if item is not None}
+    return {key: _to_toml_value(item) for key, item in table.items() if item is not None}
 
 
-def _written(item: Any) -> Any:
+def _to_toml_value(item: Any) -> Any:
     if _is_nested(type(item)):
         return item.to_table() if hasattr(item, "to_table") else write_fields(item)
     if isinstance(item, tuple):
-        return [_written(element) for element in item]
+        return [_to_toml_value(element) for element in item]
     return item
 
 
 def _convert(key: str, value: object, hint: Any) -> Any:
-    """Convert a TOML value to the type `hint`; raises ConfigError if it does not fit."""
+    """Convert the TOML value of `key` to the type `hint`.
+
+    A branch that does not return falls through to the type error at the end.
+
+    Raises:
+        ConfigError: The value does not have this type.
+    """
     origin = get_origin(hint)
     arguments = get_args(hint)
     is_bool = isinstance(value, bool)  # in Python, a bool is also an int
@@ -100,7 +110,7 @@ def _convert(key: str, value: object, hint: Any) -> Any:
             try:
                 return _convert(key, value, option)
             except ConfigError as error:
-                # These errors are more specific than the one below.
+                # Keep an error that is more specific than the general type error at the end.
                 if error.code == "renamed" or _reads_nested_table(option, value):
                     raise
     elif origin is Literal:
@@ -163,12 +173,16 @@ def _describe(hint: Any) -> str:
 
 
 class Validated:
-    """Checks the ranges of the fields. The `__post_init__` of a subclass must call this one."""
+    """A base class for dataclasses that checks the fields whose type declares a range.
+
+    A subclass that defines `__post_init__` must call `Validated.__post_init__(self)`. A field whose
+    value is None is not checked.
+    """
 
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        for name, is_valid, requirement in _ranges(cast("Any", type(self))):
+        for name, is_valid, requirement in _declared_ranges(cast("Any", type(self))):
             value = getattr(self, name)
             if value is not None:
                 require(is_valid(value), name, value, requirement)
@@ -181,8 +195,11 @@ class _FieldRange(NamedTuple):
 
 
 @cache
-def _ranges(cls: Any) -> list[_FieldRange]:
-    """The ranges that a class and its bases declare; a redeclared field keeps its range."""
+def _declared_ranges(cls: Any) -> list[_FieldRange]:
+    """Collect the ranges that a class and its bases declare for their fields.
+
+    If a subclass declares a field again, the range from the base class still applies.
+    """
     ranges = []
     for base in reversed(cls.__mro__):
         for name, hint in get_annotations(base).items():

@@ -1,12 +1,15 @@
 """The TLS certificates that `comlad keys` creates, and the identity that each one proves.
 
-DIR/ca.pem, DIR/ca.key            the CA; only `comlad keys` reads ca.key
-DIR/crl.pem, DIR/replaced.pem     revoked certificates, and superseded ones
-DIR/signed/                       certificates for keys that hosts created themselves
-DIR/server/{ca,cert,key,crl}.pem  for --keys of the server
-DIR/server/caught/                certificates revoked after a failed audit
-DIR/device-0/...                  for one device; DIR/devices-1-4/ for a host with several
-DIR/watcher/...                   for --keys of comlad watch
+`comlad keys` writes these files to its output directory DIR:
+
+    DIR/ca.pem, DIR/ca.key            the certificate authority (CA); only the command reads ca.key
+    DIR/crl.pem, DIR/replaced.pem     revoked certificates, and superseded certificates
+    DIR/signed/                       certificates for keys that hosts created themselves
+    DIR/server/{ca,cert,key,crl}.pem  the --keys directory of the server
+    DIR/server/caught/                certificates revoked after a failed audit
+    DIR/device-0/                     the --keys directory of one device
+    DIR/devices-1-4/                  the --keys directory of a host with several devices
+    DIR/watcher/                      the --keys directory of `comlad watch`
 
 The identity is a URI in the certificate's subject alternative names: urn:comlad:server,
 urn:comlad:watcher, or urn:comlad:devices:0-4,7.
@@ -29,29 +32,35 @@ SERVER_NAME = "comlad-server"
 # Warnings start 14 days before a certificate expires.
 EXPIRY_WARNING_S = 14 * 86400
 
-_PREFIX = "urn:comlad:"
-_DEVICES = "devices:"
-# In messages, a longer list of IDs is truncated.
+_URI_PREFIX = "urn:comlad:"
+_DEVICES_PREFIX = "devices:"
+# Messages truncate a list of device IDs that has more characters than this.
 _MAX_IDS_LENGTH = 60
 
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """The holder of a certificate. With the role "devices", `ranges` has the sorted IDs."""
+    """The holder of a certificate.
+
+    Attributes:
+        role: The kind of program that may use the certificate.
+        ranges: The device IDs as ascending, disjoint ranges. It is empty for the other two roles.
+    """
 
     role: Literal["server", "devices", "watcher"]
     ranges: tuple[range, ...] = ()
 
     @classmethod
     def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
+        """Return the identity of a host that runs the devices with these distinct IDs."""
         return cls("devices", parse_ranges("devices", write_ids(ids)))
 
     @property
     def uri(self) -> str:
         """The subject alternative name, such as "urn:comlad:devices:0-4,7"."""
         if self.role != "devices":
-            return _PREFIX + self.role
-        return _PREFIX + _DEVICES + self._ids()
+            return _URI_PREFIX + self.role
+        return _URI_PREFIX + _DEVICES_PREFIX + self._format_ids()
 
     @property
     def directory(self) -> str:
@@ -59,7 +68,7 @@ class PeerIdentity:
         if self.role != "devices":
             return self.role
         noun = "device" if self.count == 1 else "devices"
-        return f"{noun}-{self._ids()}"
+        return f"{noun}-{self._format_ids()}"
 
     @property
     def count(self) -> int:
@@ -82,10 +91,9 @@ class PeerIdentity:
         if self.role != "devices":
             return True
         for ours in self.ranges:
-            if any(
-                ours.start < theirs.stop and theirs.start < ours.stop for theirs in other.ranges
-            ):
-                return True
+            for theirs in other.ranges:
+                if ours.start < theirs.stop and theirs.start < ours.stop:
+                    return True
         return False
 
     def __contains__(self, device: int) -> bool:
@@ -94,14 +102,14 @@ class PeerIdentity:
     def __str__(self) -> str:
         if self.role != "devices":
             return f"the {self.role}"
-        ids = self._ids()
+        ids = self._format_ids()
         if len(ids) > _MAX_IDS_LENGTH:
             complete_ranges, _, _ = ids[:_MAX_IDS_LENGTH].rpartition(",")
             ids = f"{complete_ranges} and more"
         noun = "device" if self.count == 1 else "devices"
         return f"{noun} {ids}"
 
-    def _ids(self) -> str:
+    def _format_ids(self) -> str:
         parts = [f"{ids[0]}-{ids[-1]}" if len(ids) > 1 else str(ids[0]) for ids in self.ranges]
         return ",".join(parts)
 
@@ -115,7 +123,7 @@ def parse_identity(uri: str) -> PeerIdentity:
     for identity in (SERVER, WATCHER):
         if uri == identity.uri:
             return identity
-    prefix = _PREFIX + _DEVICES
+    prefix = _URI_PREFIX + _DEVICES_PREFIX
     if not uri.startswith(prefix):
         raise invalid("name", uri[:100], f"must be {prefix}IDS, {SERVER.uri} or {WATCHER.uri}")
     ranges = parse_ranges("name", uri.removeprefix(prefix))
@@ -133,14 +141,20 @@ class Keys:
 
 
 def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
-    """Read the credentials in a --keys directory, or in its subdirectory that covers `identity`.
+    """Read a peer's credentials from a --keys directory.
 
-    Without an identity, the directory must contain exactly one device certificate.
+    Args:
+        directory: A directory that contains cert.pem, or the output directory of `comlad keys`.
+        identity: The identity whose subdirectory is read if `directory` has no cert.pem. If it is
+            None, exactly one subdirectory must have a device certificate.
+
+    Raises:
+        ConfigError: No subdirectory matches, the choice is ambiguous, or a file is unreadable.
     """
     with error_context("--keys"):
         try:  # the directory may belong to a different user
             has_certificate = (directory / "cert.pem").exists()
-            source = directory if has_certificate else _find(directory, identity)
+            source = directory if has_certificate else _find_subdirectory(directory, identity)
         except OSError as error:
             raise unreadable(directory, error) from error
 
@@ -153,20 +167,20 @@ def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
 
 
 def key_directories(directory: Path) -> dict[str, PeerIdentity]:
-    """The identity of each certificate subdirectory, derived from its name."""
+    """Map the name of each certificate subdirectory to the identity that the name denotes."""
     directories = {}
     for entry in directory.iterdir():
         role, _, ids = entry.name.partition("-")
-        name = _DEVICES + ids if ids else role
+        name = _DEVICES_PREFIX + ids if ids else role
         with suppress(ConfigError):  # the entry is not a certificate directory
-            identity = parse_identity(_PREFIX + name)
+            identity = parse_identity(_URI_PREFIX + name)
             if identity.directory == entry.name:
                 directories[entry.name] = identity
     return directories
 
 
-def _find(directory: Path, identity: PeerIdentity | None) -> Path:
-    """The subdirectory whose certificate covers `identity` with the fewest devices."""
+def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
+    """Find the subdirectory whose certificate covers `identity`, preferring the fewest devices."""
     directories = key_directories(directory)
     if identity is None:
         matches = [name for name, holder in directories.items() if holder.role == "devices"]

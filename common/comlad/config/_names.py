@@ -1,4 +1,8 @@
-"""Errors for unknown keys, kinds and options, which suggest the name that comlad uses."""
+"""Build errors for unknown keys, kinds and options that suggest the name that comlad uses.
+
+An *alias* is a former name, or another library's name for the same thing. Aliases are never
+accepted, but _aliases.toml lists them so that an error can name their replacement.
+"""
 
 import re
 import sys
@@ -11,13 +15,13 @@ from typing import Any
 from comlad.config._toml import read_toml
 from comlad.errors import ConfigError
 
-# For a command that takes no experiment file: maps each experiment key that the command supports to
-# the name of that key in the command's --set option.
+# Some commands take no experiment file, but accept a few of its keys through --set. This maps each
+# of those experiment keys to its name in --set. It is None for all other commands.
 Settings = Mapping[str, str] | None
 # A row of _aliases.toml, whose header describes the keys.
 _Alias = Mapping[str, Any]
 
-# The similarity, from 0 to 1, that a misspelled name must have to an alias.
+# A name counts as a misspelled alias if their similarity, on a scale from 0 to 1, reaches this.
 _ALIAS_CUTOFF = 0.8
 
 
@@ -26,8 +30,8 @@ def unknown(
 ) -> ConfigError:
     """Build the error for an unknown name, with a suggestion.
 
-    The code of the error is "renamed" for a different spelling of a known name and for the names in
-    _aliases.toml, and "unknown-name" otherwise.
+    The code of the error is "renamed" if the name is an alias, or differs from a known name only in
+    case, separators or British spelling. Otherwise the code is "unknown-name".
 
     Args:
         what: "key", "option", "command", "family", or a type of component such as "aggregator".
@@ -42,13 +46,13 @@ def unknown(
     problem = f"unknown {what} {name!r}"
 
     spellings = {_normalized(known_name): known_name for known_name in names}
-    advice = _advice(what, name, known=names, table=table, settings=settings)
+    advice = _advice_by_alias(what, name, known=names, table=table, settings=settings)
     for spelling, known_name in spellings.items():
         advice[spelling] = f"use {known_name!r}"
     if normalized in advice:
         return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
 
-    # A misspelled alias must be a close match, and closer than any known name.
+    # Treat the name as a misspelled alias only if no known name is a closer match.
     closest_known = get_close_matches(normalized, spellings, n=1)
     closest = get_close_matches(normalized, advice, n=1, cutoff=_ALIAS_CUTOFF)
     if closest and closest != closest_known:
@@ -80,7 +84,7 @@ class OptionParser(ArgumentParser):
         args = sys.argv[1:] if args is None else list(args)
         known = [name for name in self._option_string_actions if name.startswith("--")]
 
-        # Checked first, because argparse would report a missing option instead.
+        # Look for unknown options first, because argparse would report a missing option instead.
         for word in args:
             is_subcommand = self._subparsers is not None and not word.startswith("-")
             if word == "--" or is_subcommand:
@@ -99,7 +103,7 @@ class OptionParser(ArgumentParser):
 
 
 def _normalized(name: str) -> str:
-    """The name without case, separators, British spelling and prefixes such as "num_"."""
+    """Remove case, separators, British spelling and prefixes such as "num_" from a name."""
     count_prefix = r"^-*(number.?of|num|nb?[-_])"
     separator = r"[-_. ]"
     name = re.sub(f"{count_prefix}|{separator}", "", name.lower())
@@ -108,10 +112,13 @@ def _normalized(name: str) -> str:
     return name.replace("tred", "tered")  # centred
 
 
-def _advice(
+def _advice_by_alias(
     what: str, name: str, known: Collection[str], table: str, settings: Settings
 ) -> dict[str, str]:
-    """The replacement for each normalized alias, as the end of an error message."""
+    """Map each normalized alias to the advice that ends its error message.
+
+    `unknown` documents the arguments.
+    """
     aliases = _read_aliases()
     advice: dict[str, str] = {}
     if what in ("key", "option"):
@@ -130,7 +137,7 @@ def _advice(
         else:
             continue
         for old in alias["old"]:
-            advice[_normalized(old)] = text + _note(alias)
+            advice[_normalized(old)] = text + _note_suffix(alias)
     return advice
 
 
@@ -143,13 +150,18 @@ def _key_advice(
     table: str,
     settings: Settings,
 ) -> dict[str, str]:
-    """The advice for aliases of experiment keys. A replacement in the same table is preferred."""
+    """Map each normalized alias of an experiment key to the advice that ends its error message.
+
+    A replacement that is valid at the place of the error takes precedence over a replacement in a
+    different table. `unknown` documents the keyword arguments.
+    """
     advice: dict[str, str] = {}
     for alias in aliases:
         target = alias["new"][0]
         target_table, _, target_key = target.rpartition(".")
         old_names = [_normalized(old) for old in alias["old"]]
-        # A valid key in the wrong table is not an alias: `read_experiment` finds its table.
+        # The replacement itself counts as an alias, so that its misspellings get advice too. An
+        # exact match is left to `read_experiment`, which names the table in which the key belongs.
         if target_key not in (name, "kind"):
             old_names.append(_normalized(target_key))
 
@@ -158,11 +170,11 @@ def _key_advice(
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
             if local_keys:
-                advice[old] = f"use {local_keys[0]!r}{_note(alias)}"
+                advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
             elif settings and target in settings:
                 advice[old] = f"use --set {settings[target]}=VALUE"
             elif settings is None and points_elsewhere:
-                advice.setdefault(old, _how_to_set(target, what, known) + _note(alias))
+                advice.setdefault(old, _how_to_set(target, what, known) + _note_suffix(alias))
     return advice
 
 
@@ -182,7 +194,10 @@ def _read_aliases() -> dict[str, list[_Alias]]:
 
 
 def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:
-    """The last component of each dotted key that may belong in the table."""
+    """Select the dotted keys that may belong in `table`, and return them without their tables.
+
+    If `table` is empty, all keys are selected.
+    """
     keys = []
     for dotted_key in dotted:
         key_table, _, key = dotted_key.rpartition(".")
@@ -191,5 +206,5 @@ def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:
     return keys
 
 
-def _note(alias: _Alias) -> str:
+def _note_suffix(alias: _Alias) -> str:
     return f" ({alias['note']})" if "note" in alias else ""

@@ -1,12 +1,14 @@
 """Load the classes and functions that an experiment references as "FILE.py:NAME".
 
-The key `kind` references a component class ("./my_attack.py:Mirror"); any other key references a
-function (`model = "./nets.py:cnn"`). Only two functions execute files. `load_references` handles
-local experiment files and options. `load_announced_references` handles the files that a server
-announces by name and SHA-256, and searches only the --code directories. Lookups never execute a
-file, so a network message cannot make a process run code that its user did not provide.
+The key `kind` references a component class ("./my_attack.py:Mirror"), and any other key references
+a function (`model = "./nets.py:cnn"`).
 
-A file's identity includes the local files that it imports.
+Only two public functions execute files. `load_references` loads the files that a local experiment
+file or an option names. `load_announced_references` loads the files that a server announces by name
+and SHA-256, and it searches only the --code directories. The lookup functions never execute a file,
+so a network message cannot make a process run code that its user did not provide.
+
+Two versions of a file count as identical only if the local files that they import are also equal.
 """
 
 import ast
@@ -38,19 +40,22 @@ class _LoadedFile(NamedTuple):
 
 
 class _SourceFile(NamedTuple):
-    root: Path  # as `import_root` returns it
+    root: Path  # the directory that `import_root` returns for the referenced file
     name: str  # the path relative to `root`
-    digest: bytes
+    digest: bytes  # the SHA-256 of the contents
 
 
 class _Import(NamedTuple):
     level: int  # the number of leading dots
-    parts: tuple[str, ...]  # of the dotted name
+    parts: tuple[str, ...]  # the components of the dotted module name
 
 
-_modules: dict[Path, _LoadedFile] = {}  # the latest version of each file
-_loaded: dict[str, Callable[..., Any]] = {}  # by reference, with an absolute path
-_references: dict[type[Any], str] = {}
+# Maps the path of each executed file to its latest version.
+_loaded_files: dict[Path, _LoadedFile] = {}
+# Maps each reference, with an absolute path, to the class or function that it names.
+_loaded_members: dict[str, Callable[..., Any]] = {}
+# Maps each loaded component class back to its reference.
+_class_references: dict[type[Any], str] = {}
 
 # The placeholder for the device ID in the name of a data source.
 DEVICE_ID = "{device}"
@@ -63,9 +68,17 @@ def is_reference(value: object) -> bool:
 
 
 def load_references(tables: Any, directory: PurePath | None = None) -> Any:
-    """Load everything that nested tables reference, and return them with absolute paths.
+    """Execute the files that nested tables reference, and load the classes and functions.
 
-    Relative paths start from `directory` (default: the current directory).
+    Args:
+        tables: Parsed TOML, which is not modified.
+        directory: The directory from which relative paths start (default: the current directory).
+
+    Returns:
+        A copy of the tables in which every reference has an absolute path.
+
+    Raises:
+        ConfigError: A reference is malformed, its file fails to load, or its name is not defined.
     """
 
     def load(key: str, reference: str) -> str:
@@ -78,7 +91,7 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
 
 def loaded_class(kind: str) -> type[Any]:
     """Look up a class by its absolute reference; raises ConfigError if it is not loaded."""
-    component = _loaded.get(kind)
+    component = _loaded_members.get(kind)
     if not isinstance(component, type):
         raise _not_loaded("kind", kind)
     return component
@@ -86,29 +99,43 @@ def loaded_class(kind: str) -> type[Any]:
 
 def loaded_function(reference: str) -> Callable[..., Any]:
     """Look up a function by its absolute reference; raises ConfigError if it is not loaded."""
-    if reference not in _loaded:
+    if reference not in _loaded_members:
         file, _, name = reference.rpartition(":")
-        if Path(file) in _modules:
-            _member("function", Path(file), name)  # raises a better error for an unknown name
+        if Path(file) in _loaded_files:
+            _checked_member(
+                "function", Path(file), name
+            )  # raises a better error for an unknown name
         raise _not_loaded("function", reference)
-    return _loaded[reference]
+    return _loaded_members[reference]
 
 
 def reference_of(component: object) -> str | None:
     """The reference of a component's class, or None if it was not loaded from a file."""
-    return _references.get(type(component))
+    return _class_references.get(type(component))
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
-    """The SHA-256 of each referenced Python file and its local imports, as they were loaded."""
-    return {root / name: digest for root, name, digest in _sources(tables)}
+    """Map each referenced Python file, and each local file that it imports, to its SHA-256.
+
+    The digests describe the files at the time when they were loaded.
+    """
+    return {root / name: digest for root, name, digest in _source_files(tables)}
 
 
 def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
-    """Make references relative to their `import_root`; also return the digests by file name."""
+    """Prepare the references in nested tables to be sent to devices.
+
+    Returns:
+        A copy of the tables in which each reference is relative to its `import_root`, and a mapping
+        from the relative name of each source file to its SHA-256.
+
+    Raises:
+        ConfigError: A reference is not loaded, or two different files have the same relative name.
+    """
     digests: dict[str, bytes] = {}
-    for root, name, digest in _sources(tables):
-        if digests.setdefault(name, digest) != digest:
+    for root, name, digest in _source_files(tables):
+        first_digest = digests.setdefault(name, digest)
+        if first_digest != digest:
             message = f"two plug-in files are named {name}, so devices cannot tell them apart"
             raise ConfigError(f"{message}; rename {root / name}", code="conflict")
 
@@ -123,15 +150,28 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
 def load_announced_references(
     tables: Any, digests: Mapping[str, bytes], directories: Sequence[Path]
 ) -> Any:
-    """Load the references that a server sent; a --code directory must contain identical files."""
+    """Load the references that a server sent, from this host's own copies of the files.
+
+    Args:
+        tables: The server's tables, as `without_directories` returned them.
+        digests: Maps the relative name of each of the server's source files to its SHA-256.
+        directories: The --code directories, which are the only places that are searched.
+
+    Returns:
+        A copy of the tables in which every reference has an absolute path on this host.
+
+    Raises:
+        ConfigError: A file is missing, differs from the server's version, or fails to load.
+    """
 
     def load(key: str, reference: str) -> str:
         file, name = _split(key, reference)
         is_inside = not file.startswith("/") and ".." not in PurePath(file).parts
         require(is_inside, key, reference, "must be inside a --code directory")
-        path = _find(file, digests.get(file), directories).resolve()
+        path = _find_in_code_directories(file, digests.get(file), directories).resolve()
 
-        # Follow this host's imports, so that a server cannot probe for unrelated files.
+        # Compare only the files that the local copy imports. If every announced name were checked,
+        # a server could probe this host for unrelated files.
         for source_name, digest in source_digests(path).items():
             imported = import_root(path) / source_name
             if imported != path and digests.get(source_name) != digest:
@@ -143,16 +183,16 @@ def load_announced_references(
     return _replace_references(tables, load)
 
 
-def _sources(tables: Any) -> list[_SourceFile]:
+def _source_files(tables: Any) -> list[_SourceFile]:
     """The referenced files and their local imports."""
     sources: list[_SourceFile] = []
 
     def collect(key: str, reference: str) -> None:
         file, _ = _split(key, reference)
         path = Path(file)
-        if path not in _modules:
+        if path not in _loaded_files:
             raise _not_loaded(key, reference)
-        for name, digest in _modules[path].digests.items():
+        for name, digest in _loaded_files[path].digests.items():
             sources.append(_SourceFile(import_root(path), name, digest))
 
     _replace_references(tables, collect)  # only visits the references; the copy is unused
@@ -177,6 +217,7 @@ def _replace_references(tables: Any, replace: Callable[[str, str], object]) -> A
 
 
 def _split(key: str, reference: str) -> tuple[str, str]:
+    """Split the reference "FILE.py:NAME" into the file and the name."""
     path, _, name = reference.rpartition(":")
     if not path.endswith(".py") or not name:
         form = "FILE.py:CLASS" if key == "kind" else "FILE.py:FUNCTION"
@@ -184,7 +225,7 @@ def _split(key: str, reference: str) -> tuple[str, str]:
     return path, name
 
 
-def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
+def _find_in_code_directories(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
     """Find the file with this name and SHA-256 in the --code directories."""
     candidates = []
     for directory in directories:
@@ -192,7 +233,8 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
         if not isfile(path):  # Path.is_file would raise OSError for a name that is too long
             continue
         # A file in a subdirectory must belong to a package that the directory contains.
-        if import_root(path) in directories or "/" not in file:
+        is_top_level = "/" not in file
+        if import_root(path) in directories or is_top_level:
             candidates.append(path)
 
     for path in candidates:
@@ -207,9 +249,13 @@ def _find(file: str, digest: bytes | None, directories: Sequence[Path]) -> Path:
 
 
 def _load(key: str, path: PurePath, name: str) -> str:
-    """Return the absolute reference; a {device} in `data` loads one function per device."""
+    """Load the class or function `name` from a file, and return its absolute reference.
+
+    For the key `data`, the name may contain {device}. The functions for the devices 0, 1, 2, … are
+    then loaded, up to the first one that the file does not define.
+    """
     path = Path(path).resolve()
-    module = _execute(path)
+    module = _load_module(path)
 
     member_names = []
     if key == "data" and DEVICE_ID in name:
@@ -223,16 +269,16 @@ def _load(key: str, path: PurePath, name: str) -> str:
 
     for member_name in member_names:
         reference = f"{path}:{member_name}"
-        member = _member(key, path, member_name)
-        _loaded[reference] = member
+        member = _checked_member(key, path, member_name)
+        _loaded_members[reference] = member
         if key == "kind":
-            _references[member] = reference
+            _class_references[member] = reference
     return f"{path}:{name}"
 
 
-def _member(key: str, path: Path, name: str) -> Any:
+def _checked_member(key: str, path: Path, name: str) -> Any:
     """Get a dataclass (for the key `kind`) or a function from a loaded file."""
-    module = _modules[path].module
+    module = _loaded_files[path].module
     members = vars(module)
     is_suitable = _is_component if key == "kind" else callable
     what = "dataclass" if key == "kind" else "function"
@@ -252,25 +298,25 @@ def _is_component(value: object) -> bool:
     return isinstance(value, type) and is_dataclass(value)
 
 
-def _execute(path: Path) -> ModuleType:
+def _load_module(path: Path) -> ModuleType:
     """Execute a file as a module, unless the same content is already loaded."""
     root = import_root(path)
     digests = source_digests(path)
-    if path in _modules and _modules[path].digests == digests:
-        return _modules[path].module
+    if path in _loaded_files and _loaded_files[path].digests == digests:
+        return _loaded_files[path].module
     _forget_edited(path, {root / name: digest for name, digest in digests.items()})
 
-    # The file's own imports, and spawned processes, search these directories.
+    # Extend the search path, so that the file's imports and spawned processes find its neighbors.
     for directory in (str(root), str(path.parent)):
         if directory not in sys.path:
             sys.path.append(directory)
     invalidate_caches()  # the file may be newer than Python's cached directory listing
 
     try:
-        module = _run(path, root)
+        module = _execute_as_module(path, root)
     except (Exception, SystemExit) as error:
         raise _load_error(path, error) from error
-    _modules[path] = _LoadedFile(digests, module)
+    _loaded_files[path] = _LoadedFile(digests, module)
     return module
 
 
@@ -289,9 +335,14 @@ def _load_error(path: Path, error: BaseException) -> ConfigError:
 
 
 def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
-    """Remove modules from Python's cache if they may be older than their files."""
+    """Remove modules from `sys.modules` if they may be older than their files.
+
+    Args:
+        path: The file that is about to be executed.
+        files: Maps that file and its local imports to their current SHA-256.
+    """
     loaded_digests = {}
-    for loaded_path, loaded in _modules.items():
+    for loaded_path, loaded in _loaded_files.items():
         for name, digest in loaded.digests.items():
             loaded_digests[import_root(loaded_path) / name] = digest
 
@@ -309,7 +360,7 @@ def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
             del sys.modules[name]
 
 
-def _run(path: Path, root: Path) -> ModuleType:
+def _execute_as_module(path: Path, root: Path) -> ModuleType:
     """Execute a file, under its importable name if it has one."""
     if path.parent != root:
         parts = path.relative_to(root).with_suffix("").parts
@@ -320,10 +371,12 @@ def _run(path: Path, root: Path) -> ModuleType:
 
     spec = _import_spec(path.stem, path)
     if spec is None:
-        # This name cannot shadow a real module, and it explains the fix in pickle's error message.
+        # The file cannot be imported by its name, so give the module a name that no import can use.
+        # pickle quotes this name when it fails, so the name also tells the user the fix.
         module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
         module.__file__ = str(path)
-    elif path.stem in sys.modules:  # pickle would see two versions of its classes
+    elif path.stem in sys.modules:
+        # Reuse the module. If it were executed again, pickle would see two versions of its classes.
         return sys.modules[path.stem]
     else:
         module = module_from_spec(spec)
@@ -351,7 +404,11 @@ def _import_spec(name: str, path: Path) -> ModuleSpec | None:
 
 
 def import_root(path: Path) -> Path:
-    """The directory that contains a file's top-level package, or otherwise the file itself."""
+    """Return the directory that must be on `sys.path` to import a file.
+
+    This is the parent of the file's top-level package. For a file that is not in a package, it is
+    the file's own directory.
+    """
     if path.match("comlad_lab/study/shipped/*"):  # these plug-ins are used as standalone files
         return path.parent
     directory = path.parent
@@ -361,10 +418,13 @@ def import_root(path: Path) -> Path:
 
 
 def source_digests(path: Path) -> dict[str, bytes]:
-    """The SHA-256 of a file and of its direct and indirect imports, by path from `import_root`.
+    """Compute the SHA-256 of a file and of the local files that it imports, even indirectly.
 
-    Every import statement counts, even inside a function. Files outside the root do not, nor do
-    other installed libraries.
+    Every import statement is followed, including those inside functions. A file is local if it is
+    under the `import_root` of `path`. In site-packages, only files of the same package are local.
+
+    Returns:
+        A mapping from each file's path, relative to the import root, to its digest.
     """
     root = import_root(path)
     scope = root
@@ -373,9 +433,9 @@ def source_digests(path: Path) -> dict[str, bytes]:
         scope = root / package
 
     digests: dict[str, bytes] = {}
-    waiting = [path]
-    while waiting:
-        file = waiting.pop()
+    pending_files = [path]
+    while pending_files:
+        file = pending_files.pop()
         if not file.is_relative_to(scope):
             continue
         relative = file.relative_to(root)
@@ -384,13 +444,13 @@ def source_digests(path: Path) -> dict[str, bytes]:
         source = read_file(file)
         digests[relative.as_posix()] = sha256(source).digest()
 
-        waiting += _module_files(root, relative.parent.parts)  # the packages around the file
+        pending_files += _module_files(root, relative.parent.parts)  # the packages around the file
         for level, parts in _imports(source):
-            if level == 0:
-                waiting += _module_files(root, parts)
-                waiting += _module_files(path.parent, parts)
+            if level == 0:  # an absolute import, which may start in either directory on sys.path
+                pending_files += _module_files(root, parts)
+                pending_files += _module_files(path.parent, parts)
             elif level <= len(file.parents):
-                waiting += _module_files(file.parents[level - 1], parts)
+                pending_files += _module_files(file.parents[level - 1], parts)
     return digests
 
 

@@ -2,7 +2,10 @@
 
 A component, such as a compressor or an attack, is a frozen dataclass whose fields are its
 parameters. Each family of components has a registry. A kind names a built-in class, a class in a
-Python file ("./my_attack.py:Mirror"), or an entry point of an installed package.
+Python file ("./my_attack.py:Mirror"), or an entry point that an installed package declares:
+
+    [project.entry-points."comlad.aggregators"]
+    my-aggregator = "my_package:MyAggregator"
 """
 
 from collections.abc import Collection, Mapping
@@ -26,9 +29,13 @@ T = TypeVar("T")
 
 
 class Registry(Generic[T]):
-    """The classes of one component family, by kind. Each must implement `protocol`.
+    """Maps each kind of one component family to its class.
 
-    `family` is a plural: "aggregators" uses the entry point group "comlad.aggregators".
+    Args:
+        family: The plural name of the family. The family "aggregators" finds installed plug-ins in
+            the entry point group "comlad.aggregators".
+        protocol: The interface that every class of the family must implement.
+        builtin: Maps each built-in kind to its class.
     """
 
     def __init__(self, family: str, protocol: type[Any], builtin: Mapping[str, type[T]]) -> None:
@@ -36,14 +43,15 @@ class Registry(Generic[T]):
         self.group = f"comlad.{family}"
         self.protocol = protocol
         self.builtin = dict(builtin)
-        self.admitted: dict[str, type[T]] = {}  # custom classes known only to this process
+        # `admit` adds custom classes here. Other processes cannot look them up.
+        self.admitted: dict[str, type[T]] = {}
 
     def kinds(self) -> list[str]:
         """The sorted kinds of the built-in classes and of the installed plug-ins."""
         return sorted({*self.builtin, *self._entry_points()})
 
     def shadowed(self) -> dict[str, str]:
-        """The plug-in kinds that a built-in kind hides, each with the name of its package."""
+        """Map each plug-in kind that a built-in kind hides to the package that provides it."""
         packages = {}
         for kind, entry in sorted(self._entry_points().items()):
             if kind in self.builtin:
@@ -51,7 +59,12 @@ class Registry(Generic[T]):
         return packages
 
     def lookup(self, kind: str) -> type[T]:
-        """The class of a kind; raises ConfigError if it is unknown or unusable."""
+        """Return the class of a kind.
+
+        Raises:
+            ConfigError: The kind is unknown, or its class cannot be loaded or does not implement
+                the family's protocol.
+        """
         if kind in self.builtin:
             return self.builtin[kind]
         if kind in self.admitted:
@@ -70,7 +83,15 @@ class Registry(Generic[T]):
         return self._checked(kind, component)
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
-        """Construct a component from a table with its `kind`; `also` is as in `read_fields`."""
+        """Construct a component from a table that contains its `kind` and its parameters.
+
+        Args:
+            table: A parsed TOML table.
+            also: Keys that the caller reads itself. The error for an unknown key lists them too.
+
+        Raises:
+            ConfigError: The kind or a parameter is missing, unknown or invalid.
+        """
         kind = table.get("kind")
         if not isinstance(kind, str):
             hint = f"choose from {', '.join(self.kinds())}"
@@ -88,7 +109,13 @@ class Registry(Generic[T]):
                 raise ConfigError(str(error)) from error
 
     def admit(self, component: T) -> None:
-        """Register an unlisted class, such as one from a notebook, as the kind "MODULE.CLASS"."""
+        """Register the class of a component as the kind "MODULE.CLASS", unless it has a kind.
+
+        This lets a run use a class that exists only in this process, such as one from a notebook.
+
+        Raises:
+            ConfigError: The class is not a dataclass that implements the family's protocol.
+        """
         try:
             self.kind_of(component)
         except ConfigError:
@@ -96,7 +123,14 @@ class Registry(Generic[T]):
             self.admitted[kind] = self._checked(kind, type(component))
 
     def with_defaults(self, table: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
-        """Add the `known` values of parameters that are unset and have no default."""
+        """Return a copy of a component's table, with unset parameters filled in from `known`.
+
+        A parameter is filled in only if the component's class gives it no default other than None.
+
+        Args:
+            table: The `kind` and the parameters of a component.
+            known: Maps parameter names to values that the rest of the experiment determines.
+        """
         kind = table.get("kind")
         if not isinstance(kind, str):
             return dict(table)  # `read` raises the error
@@ -116,8 +150,8 @@ class Registry(Generic[T]):
     def kind_of(self, component: T) -> str:
         """The kind of a component's class; raises ConfigError if the class is not registered."""
         # Entry points come last, because reading them is slow.
-        for kind, known in (self.builtin | self.admitted).items():
-            if type(component) is known:
+        for kind, known_class in (self.builtin | self.admitted).items():
+            if type(component) is known_class:
                 return kind
         reference = reference_of(component)
         if reference is not None:
@@ -130,6 +164,7 @@ class Registry(Generic[T]):
         raise ConfigError(message, key="kind", code="unknown-name")
 
     def _checked(self, kind: str, component: object) -> type[T]:
+        """Return a custom class; raises ConfigError if it is not a valid component."""
         with error_context(f"kind = {kind!r}:"):
             if not (isinstance(component, type) and is_dataclass(component)):
                 raise ConfigError(f"{component!r} is not a dataclass", code="wrong-type")
@@ -145,9 +180,10 @@ class Registry(Generic[T]):
 
 @cache
 def has_shortcut(component: type, method: str, shortcut: str) -> bool:
-    """Return True if the class has `shortcut`, an optional faster version of `method`.
+    """Return True if a caller may use the method named `shortcut` in place of `method`.
 
-    The shortcut is ignored if a subclass overrides only one of the two, since they may disagree.
+    A shortcut is an optional faster version of a method. It may be used only if the same class
+    defines both. If a subclass overrides only one of them, their results could differ.
     """
     for base in component.__mro__:
         defines_method = method in vars(base)
@@ -199,6 +235,7 @@ def _check_methods(component: type[Any], protocol: type[Any]) -> None:
         defined = getattr(component, name, None)
         if isinstance(required, FunctionType) and isinstance(defined, FunctionType):
             try:
+                # `bind` raises TypeError if the method cannot take the protocol's arguments.
                 signature(defined).bind(*signature(required).parameters)
             except TypeError as error:
                 actual = ", ".join(signature(defined).parameters)

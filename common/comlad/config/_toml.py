@@ -22,7 +22,11 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def add_change_options(parser: ArgumentParser, note: str = _DROPS_PARAMETERS) -> None:
-    """Add --set and --start-from, which both append to `set`; `note` extends the help."""
+    """Add the options --set and --start-from to a parser.
+
+    Both options append a `table.key=value` assignment to the list `set` of the parsed arguments.
+    `note` is a sentence that is inserted into the help text of --set.
+    """
     text = (
         "override a setting of the experiment, such as coding.load=1; may be repeated. "
         f"{note}; paths are relative to the experiment file"
@@ -39,7 +43,11 @@ def add_change_options(parser: ArgumentParser, note: str = _DROPS_PARAMETERS) ->
 
 
 def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict[str, Any]:
-    """Return a copy of the tables with each `table.key=value` assignment applied."""
+    """Return a copy of the tables with each `table.key=value` assignment applied.
+
+    Raises:
+        ConfigError: An assignment is malformed, or treats a plain value as a table.
+    """
     result = deepcopy(tables)
     for assignment in assignments:
         keys, value = parse_assignment(assignment)
@@ -57,7 +65,13 @@ def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict
 
 
 def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
-    """Split `table.key=value` into keys and a value; invalid TOML is read as a string."""
+    """Split an assignment such as "coding.load=2" into its keys and its value.
+
+    The value is parsed as TOML. If that fails, it is taken as a string, so strings need no quotes.
+
+    Raises:
+        ConfigError: The assignment has no equals sign, or one of its keys is empty.
+    """
     path, equals, text = assignment.partition("=")
     keys = tuple(path.strip().split("."))
     is_valid = equals != "" and all(keys)

@@ -15,7 +15,7 @@ from samples import repeatable
 
 from comlad import config
 from comlad.config import PositiveInt, Validated, read_fields, require, write_fields
-from comlad.config._fields import _ranges
+from comlad.config._fields import _declared_ranges
 from comlad.errors import ErrorCode
 from comlad_lab.listing import REGISTRIES
 
@@ -215,7 +215,9 @@ def test_every_built_in_component_checks_its_ranges() -> None:
     assert ranged
     for cls, name, candidates in ranged:
         required = {each.name: 3 for each in fields(cls) if each.default is MISSING}
-        is_valid = next(predicate for key, predicate, _ in _ranges(cast("Any", cls)) if key == name)
+        is_valid = next(
+            predicate for key, predicate, _ in _declared_ranges(cast("Any", cls)) if key == name
+        )
         value = next(each for each in candidates if not is_valid(each))
         with raises("invalid-value", name):
             cls(**required | {name: value})
@@ -234,7 +236,7 @@ def runs_the_checks(cls: type, bases: tuple[type, ...]) -> bool:
 
 
 def skips_its_ranges(cls: type) -> bool:
-    return bool(_ranges(cls)) and not runs_the_checks(cls, cls.__mro__)
+    return bool(_declared_ranges(cls)) and not runs_the_checks(cls, cls.__mro__)
 
 
 def test_no_class_of_the_product_skips_its_ranges() -> None:
