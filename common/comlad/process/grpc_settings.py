@@ -5,13 +5,14 @@ import os
 
 from comlad.config import require
 
-# Seconds between pings on an idle connection. They keep it open, and detect a vanished host.
+# The default of --keepalive. Pings at this interval keep an idle connection open, and reveal when
+# its peer has vanished.
 KEEPALIVE_S = 20.0
 MIN_KEEPALIVE_S = 1.0
 _MAX_KEEPALIVE_S = 3600.0
-# Seconds for which a connection survives without an answer from its peer.
+# The default of --max-outage. A connection survives this long without an answer from its peer.
 MAX_OUTAGE_S = 120.0
-# Seconds between the checks of a device for retransmissions that it should report.
+# At this interval, a device checks whether it has TCP retransmissions to report.
 RETRANSMISSIONS_S = 0.25
 
 
@@ -54,8 +55,8 @@ def keepalive_options(keepalive_s: float, max_outage_s: float) -> list[tuple[str
     """The gRPC options that detect a vanished peer, but keep a connection through short outages."""
     return [
         ("grpc.keepalive_time_ms", round(1000 * keepalive_s)),
-        # gRPC also makes this the socket's TCP_USER_TIMEOUT.
+        # gRPC also sets the socket's TCP_USER_TIMEOUT to this value.
         ("grpc.keepalive_timeout_ms", round(1000 * max_outage_s)),
-        # Flow control sends pings too, which would otherwise close the connection after 60 s.
+        # Flow control sends its own pings, whose default timeout of 60 s would end a longer outage.
         ("grpc.http2.ping_timeout_ms", round(1000 * max_outage_s)),
     ]

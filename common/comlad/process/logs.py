@@ -37,7 +37,7 @@ def start_logging(level: str, form: str) -> None:
 
 
 def report_error(program: str, error: object, form: str) -> None:
-    """Write a fatal error to stderr in the log format."""
+    """Write a fatal error of a program to stderr; `form` is the value of --log-format."""
     if form == "json":
         logging.getLogger(program).error("%s", error)
     else:

@@ -1,4 +1,9 @@
-"""Memory for large messages and vectors: a pool of reusable blocks, and spooling to files."""
+"""Allocate memory for large messages and vectors.
+
+Large vectors come from a pool of reusable blocks, because fresh memory from the kernel is slow.
+They can also be *spooled*: stored in a memory-mapped temporary file, whose pages the kernel can
+evict when memory is scarce.
+"""
 
 import logging
 import mmap
@@ -17,36 +22,45 @@ from comlad.process.allocator import MAX_KEPT_BYTES
 
 logger = logging.getLogger(__name__)
 
-# Extra room that lets a model and a message with a dense vector reuse each other's block.
+# A block has this much extra room, so that the same block can hold either a model or a message that
+# contains a dense vector and a header.
 _SLACK_BYTES = 2**16
-# Copying a larger share of scattered values is slower than copying all of them.
+# If a larger fraction of the values has changed, copying all values is faster than patching them.
 _MAX_PATCHED_SHARE = 1 / 16
 
-# The pool of blocks.
-_unused: "list[_Block]" = []
-_used: "dict[int, _Block]" = {}  # by the id of their vector
+# These blocks are free for reuse, with the most recently freed one last.
+_free_blocks: "list[_Block]" = []
+# Maps the `id` of each live vector to the block that stores it.
+_lent_blocks: "dict[int, _Block]" = {}
 
 # Smaller buffers are not worth a file.
 _MIN_SPOOLED_BYTES = 2**22
-_spool: Path | None = None
+_spool_directory: Path | None = None
 
 
 def spool_to(directory: Path | None) -> None:
-    """Keep large buffers in files in a directory, or in memory if None; may raise OSError."""
-    global _spool  # noqa: PLW0603 (a setting of the process, like those of malloc)
+    """Spool large buffers to files in a directory from now on. None turns spooling off.
+
+    Raises:
+        OSError: The directory is unusable, or the system does not support spooling.
+    """
+    global _spool_directory  # noqa: PLW0603 (a setting of the process, like those of malloc)
     if directory is not None:
         _mapped_file(directory, size=1).close()  # fail now if the directory is unusable
-    _spool = directory
+    _spool_directory = directory
 
 
 def reserve(size: int) -> memoryview:
-    """An uninitialized buffer for a message. A large one uses memory only as it is written."""
-    if _spool is not None and size >= _MIN_SPOOLED_BYTES:
+    """Allocate an uninitialized buffer of `size` bytes for a message.
+
+    A large buffer is spooled if spooling is on. New memory is occupied only as it is written.
+    """
+    if _spool_directory is not None and size >= _MIN_SPOOLED_BYTES:
         try:
-            return memoryview(_mapped_file(_spool, size))
+            return memoryview(_mapped_file(_spool_directory, size))
         except OSError as error:  # a device must not be rejected for the server's full disk
             text = "could not spool %d bytes to %s, so they stay in memory: %s"
-            logger.warning(text, size, _spool, error.strerror)
+            logger.warning(text, size, _spool_directory, error.strerror)
     return recycled(size, np.uint8).data
 
 
@@ -64,8 +78,14 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
 def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
     """Copy a vector and replace its values at some indices. A large copy is read-only.
 
-    In a chain of such copies, each reuses the memory of its grandparent once that has been freed.
-    Only the values at the indices of the last two calls then have to be written.
+    The function is fast if a large vector is patched repeatedly. Suppose that `b` is a patched copy
+    of `a`, and that `a` has been freed. A patched copy of `b` then reuses the memory of `a`, and
+    writes only the values at the indices of these two calls.
+
+    Args:
+        vector: The vector to copy, which is not modified.
+        indices: The positions to replace, shape (k,).
+        values: The new values at these positions, shape (k,).
     """
     if vector.nbytes < MAX_KEPT_BYTES:
         copy = vector.copy()
@@ -73,7 +93,8 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
         return copy
 
     block = _take_block(vector.nbytes, successor=vector)
-    outdated = block.changed if block.precedes(vector) else slice(None)
+    all_indices = slice(None)
+    outdated = block.changed if block.precedes(vector) else all_indices
     copy = block.lend(len(vector), vector.dtype)
     copy[outdated] = vector[outdated]
     copy[indices] = values
@@ -81,7 +102,7 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
 
     # Record the difference, so that the next call can patch the block of `vector`.
     is_sparse = len(indices) <= _MAX_PATCHED_SHARE * len(vector)
-    source_block = _used.get(id(vector))
+    source_block = _lent_blocks.get(id(vector))
     if is_sparse and not vector.flags.writeable and source_block is not None:
         source_block.successor = weakref.ref(copy)
         source_block.changed = indices.copy()
@@ -90,7 +111,13 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
 
 @dataclass(slots=True, eq=False)
 class _Block:
-    """The memory of a large vector, whose `successor` differs from it only at `changed`."""
+    """The memory of one large vector.
+
+    Attributes:
+        memory: The bytes of the block.
+        successor: The vector that `patched` derived from this block's contents, if there is one.
+        changed: The only indices at which the successor differs from this block's contents.
+    """
 
     memory: NDArray[np.uint8]
     successor: weakref.ref[NDArray[Any]] | None = None
@@ -101,37 +128,41 @@ class _Block:
         return vector is not None and self.successor is not None and self.successor() is vector
 
     def lend(self, length: int, dtype: DTypeLike) -> NDArray[Any]:
-        """Create a vector in this block, which returns to the pool when its last view is freed."""
+        """Create a vector in this block. The block returns to the pool when the vector is freed."""
         self.successor = None
         self.changed = None
-        # Without the memoryview, numpy would make views refer to the block instead of the vector.
+        # `.data` is a memoryview. With the array itself, numpy's views of the vector would refer
+        # directly to the block, and would not keep the vector alive.
         vector: NDArray[Any] = np.frombuffer(self.memory.data, dtype, length)
         key = id(vector)
-        _used[key] = self
+        _lent_blocks[key] = self
 
-        finalizer = weakref.finalize(vector, lambda: _unused.append(_used.pop(key)))
+        finalizer = weakref.finalize(vector, lambda: _free_blocks.append(_lent_blocks.pop(key)))
         finalizer.atexit = False  # at exit, a thread may still read the vector
         return vector
 
 
 def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:
-    """Take an unused or new block of this size, preferably the predecessor of a vector."""
-    newest_first = _unused[::-1]
+    """Take a block for `size` bytes from the pool, or allocate one if none fits.
+
+    A block that `precedes` the vector `successor` is preferred, because it needs the fewest writes.
+    """
+    newest_first = _free_blocks[::-1]
     fitting = [block for block in newest_first if 0 <= len(block.memory) - size <= 2 * _SLACK_BYTES]
-    # The predecessor comes first. Blocks that may precede a different vector come last.
+    # Sort that block first. Blocks that precede a different vector go last, to keep them available.
     fitting.sort(key=lambda block: (not block.precedes(successor), block.successor is not None))
     for block in fitting:
         with suppress(ValueError):  # another thread has taken it
-            _unused.remove(block)
+            _free_blocks.remove(block)
             return block
 
-    _unused.clear()  # so that blocks of other sizes do not pile up
+    _free_blocks.clear()  # so that blocks of other sizes do not pile up
     return _Block(np.empty(size + _SLACK_BYTES, np.uint8))
 
 
 def spooled(vector: NDArray[Any]) -> NDArray[Any]:
     """Move a large vector to a file if spooling is on; otherwise return it unchanged."""
-    if _spool is None or vector.nbytes < _MIN_SPOOLED_BYTES:
+    if _spool_directory is None or vector.nbytes < _MIN_SPOOLED_BYTES:
         return vector
     if _file_of(vector) is not None:
         release(vector)
@@ -148,7 +179,7 @@ def spooled(vector: NDArray[Any]) -> NDArray[Any]:
 
 def release(view: NDArray[Any] | memoryview) -> None:
     """Let the kernel evict the pages of a spooled view. Its contents remain in the file."""
-    if _spool is None:
+    if _spool_directory is None:
         return
     file = _file_of(view)
     if file is not None:

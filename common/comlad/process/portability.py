@@ -10,7 +10,10 @@ from comlad.errors import ConfigError
 
 
 def require_posix(feature: str, fix: str) -> None:
-    """Raise ConfigError unless the system can signal child processes and pass sockets to them."""
+    """Raise ConfigError unless the system can signal child processes and pass sockets to them.
+
+    The message names the `feature` that needs these abilities, and ends with the advice `fix`.
+    """
     if not hasattr(os, "killpg"):
         message = f"{feature} requires Linux, macOS or WSL; {fix}"
         raise ConfigError(message, code="unavailable")

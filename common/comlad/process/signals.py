@@ -13,20 +13,26 @@ from functools import cache
 from threading import Event, Lock, Thread, Timer, current_thread, local, main_thread
 
 _SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
-# The time to stop after SIGTERM or SIGHUP, and then to clean up. Docker kills after 10 s.
-_STOP_S = 8.0
+# After SIGTERM or SIGHUP, a program has this long to stop before it is interrupted. The whole
+# shutdown must take less than the 10 s after which Docker kills a container.
+_STOP_DEADLINE_S = 8.0
+# An interrupted program has this long to clean up before the process exits.
 _CLEAN_UP_S = 1.0
-# This long after Ctrl-C, mention that a second Ctrl-C exits immediately.
-_HINT_S = 2.0
+# If stopping after Ctrl-C takes this long, tell the user that a second Ctrl-C exits immediately.
+_HINT_DELAY_S = 2.0
 _STDERR = 2
 
-# Held during work that may outlast the SIGTERM deadline, such as writing a checkpoint.
+# Hold this lock during work that must finish even after the SIGTERM deadline, such as writing a
+# checkpoint.
 POSTPONE_EXIT = Lock()
 
 
 @contextmanager
 def handle_signals(handler: Callable[[int], object] = lambda _: None) -> Iterator[None]:
-    """Call a function on SIGINT, SIGTERM and SIGHUP, but leave SIGHUP ignored under nohup."""
+    """Call `handler` with the signal number on SIGINT, SIGTERM and SIGHUP inside the block.
+
+    Under nohup, SIGHUP stays ignored. Outside the main thread, this does nothing.
+    """
     if current_thread() is not main_thread():  # only the main thread can handle signals
         yield
         return
@@ -51,8 +57,9 @@ def exit_in_time(
 ) -> Iterator[None]:
     """End the process soon after a second Ctrl-C, and within 10 s after SIGTERM or SIGHUP.
 
-    After a signal the deadline outlives the block, because Python waits for threads at exit. uvloop
-    takes over the wakeup descriptor when it starts, so enter the block inside a coroutine.
+    Once a signal has arrived, the deadline stays in force after the block, because Python may still
+    wait for threads at exit. With uvloop, enter the block inside a coroutine, because uvloop
+    replaces the wakeup descriptor when it starts.
 
     Args:
         status: The exit status of a forced exit.
@@ -76,11 +83,11 @@ def exit_in_time(
     is_interrupted = False
     try:
         yield
-    except KeyboardInterrupt:  # perhaps before the thread has read the signal
+    except KeyboardInterrupt:  # this can be raised before the thread has read the signal
         is_interrupted = True
         raise
     finally:
-        if not is_interrupted and not deadline.has_begun:
+        if not is_interrupted and not deadline.has_received_signal:
             signal.set_wakeup_fd(previous_descriptor)
             socket.close(writer)
 
@@ -94,7 +101,7 @@ class _Deadline:
         self._status = status
         self._report = report
         self._stop = stop
-        self.has_begun = False
+        self.has_received_signal = False
         self._exiting = Lock()
 
     def read_signals(self, reader: socket.socket) -> None:
@@ -106,15 +113,16 @@ class _Deadline:
                     self._receive(signal.Signals(number))
 
     def _receive(self, number: signal.Signals) -> None:
-        is_first = not self.has_begun
-        self.has_begun = True
-        if number != signal.SIGINT:  # timeout(1) sends these twice, so a repeat is not urgent
-            _call_later(_STOP_S, self._interrupt)
+        is_first = not self.has_received_signal
+        self.has_received_signal = True
+        if number != signal.SIGINT:
+            # timeout(1) sends its signal twice, so a repeat must not force an immediate exit.
+            _call_later(_STOP_DEADLINE_S, self._interrupt)
         elif not is_first:
             self._exit()
         elif os.isatty(_STDERR):
             hint = "stopping; press Ctrl-C again to exit immediately"
-            _call_later(_HINT_S, lambda: self._report(hint))
+            _call_later(_HINT_DELAY_S, lambda: self._report(hint))
         if is_first:
             self._stop(number)
 
@@ -142,7 +150,9 @@ def _call_later(seconds: float, function: Callable[[], object]) -> None:
 def _reset_signals_after_fork() -> None:
     """Reset the handlers and the wakeup descriptor in forked `multiprocessing` workers.
 
-    Otherwise the SIGTERM with which a pool ends its workers would stop this process instead.
+    A worker would otherwise write its signals to the parent's wakeup descriptor, so the SIGTERM
+    with which a pool ends its workers would stop the parent. Signals are blocked during the fork,
+    so that none arrives before the reset.
     """
     thread = local()
 

@@ -1,7 +1,9 @@
 """Find the TCP connections of gRPC, read their kernel counters, and tune them (Linux only).
 
-gRPC does not expose its sockets, so they are found among the open files by the peer's address.
-Descriptors are reused, so the index holds only hints: every result is verified on a duplicate.
+gRPC does not expose its sockets, so this module searches the open files of the process for the
+socket with a given peer address. gRPC can close a descriptor at any time, and the kernel then
+reuses its number. A remembered descriptor is therefore only a hint: it is duplicated, and the
+duplicate is checked, before it is used.
 """
 
 import argparse
@@ -23,38 +25,42 @@ from comlad.errors import ConfigError
 
 Address = tuple[str, int]
 
-# The fields of `TcpInfo` in Linux's struct tcp_info, as of 4.19 (include/uapi/linux/tcp.h).
-_INFO = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
-_ESTABLISHED = 1
-# What a descriptor was when it was last examined: no connection, a connection, or a counted one.
-_UNKNOWN = 0
-_INDEXED = 1
-_COUNTED = 2
-# A quick search ends after this many closed descriptors.
-_MAX_GAPS = 32
+# This extracts the fields of `TcpInfo` from the struct tcp_info of Linux 4.19 and later, and skips
+# the other fields (include/uapi/linux/tcp.h).
+_TCP_INFO_LAYOUT = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
+_ESTABLISHED = 1  # the kernel's TCP_ESTABLISHED state
 
+# `ConnectionIndex` records one of these states for each descriptor.
+_UNKNOWN = 0  # it was not examined yet, or was not a TCP connection
+_INDEXED = 1  # it was a TCP connection when it was last examined
+_COUNTED = 2  # a `TcpCounter` is open for its connection
+# The search of the lowest descriptors gives up after passing this many closed ones.
+_MAX_CLOSED_DESCRIPTORS = 32
+
+# --congestion accepts these two values in addition to the name of an algorithm.
 AUTO = "auto"
 SYSTEM = "system"
-# Without this limit the kernel accepts megabytes, which delay later messages on a slow link, and
-# are still sent after a run has counted its bytes.
+# This limits the data that waits in the kernel. Without it, the kernel accepts megabytes, which
+# delay later messages on a slow link and are still being sent after a run has counted its bytes.
 _MAX_UNSENT_BYTES = 2**16
-# Below this round-trip time, cubic recovers from loss quickly. On a virtual link without a rate
-# limit, BBR's pacing and the limit on unsent bytes made transfers 1.6 to 3 times as long.
+# Connections with a shorter round-trip time are not tuned, because cubic recovers from loss quickly
+# on them. On a virtual link without a rate limit, BBR's pacing and the limit on unsent bytes made
+# transfers take 1.6 to 3 times as long.
 _LAN_RTT_US = 1000
 
 
 class TcpInfo(NamedTuple):
-    """The kernel's state of a connection; counts without a unit are in bytes."""
+    """The kernel's state and counters for one connection."""
 
-    state: int
-    idle_ms: int  # since data last arrived
-    rtt_us: int
-    acknowledged: int
-    received: int
-    unsent: int
-    min_rtt_us: int
-    sent: int  # including retransmissions
-    retransmitted: int
+    state: int  # the TCP state, such as `_ESTABLISHED`
+    idle_ms: int  # the time since data last arrived
+    rtt_us: int  # the smoothed round-trip time
+    acknowledged: int  # bytes that the peer has acknowledged
+    received: int  # bytes that have arrived from the peer
+    unsent: int  # bytes that wait in the send buffer
+    min_rtt_us: int  # the smallest round-trip time that the kernel has measured
+    sent: int  # bytes that were sent, including retransmissions
+    retransmitted: int  # bytes that were sent again
 
     @property
     def is_open(self) -> bool:
@@ -67,10 +73,16 @@ class TcpInfo(NamedTuple):
 
 
 class TcpCounter:
-    """The byte counters of one connection, and the `addresses` of this host and the peer.
+    """Reads the kernel's byte counters for one connection.
 
-    It owns `socket`, a duplicate of gRPC's descriptor. Without it, the kernel would discard the
-    counters of a lost connection before they could be read.
+    Args:
+        connection: A duplicate of gRPC's socket, which this object owns. Without a duplicate, the
+            kernel would discard the counters of a lost connection before they could be read.
+        on_close: A function that `close` calls once.
+
+    Attributes:
+        addresses: The IP addresses of this host and of the peer.
+        is_remote: True if the peer is on a different host.
     """
 
     def __init__(self, connection: socket.socket, on_close: Callable[[], None]) -> None:
@@ -86,8 +98,10 @@ class TcpCounter:
     def read(self) -> TcpInfo:
         """The current counters, or the final ones after `close`."""
         if self.socket.fileno() >= 0:
-            info = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-            self._info = TcpInfo(*_INFO.unpack(info))
+            info = self.socket.getsockopt(
+                socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_LAYOUT.size
+            )
+            self._info = TcpInfo(*_TCP_INFO_LAYOUT.unpack(info))
         return self._info
 
     def transferred(self) -> int:
@@ -111,34 +125,46 @@ class ConnectionIndex:
     """
 
     def __init__(self) -> None:
-        self._descriptors: dict[Address, int] = {}  # of indexed connections, by peer
-        self._states = bytearray()  # by descriptor
+        # Maps the peer of each indexed connection to its descriptor.
+        self._descriptors: dict[Address, int] = {}
+        # `_states[descriptor]` is `_UNKNOWN`, `_INDEXED` or `_COUNTED`.
+        self._states = bytearray()
 
     def find(self, peer: str) -> TcpCounter | None:
-        """Find the connection to a peer such as "ipv4:127.0.0.1:4711"; the caller must close it."""
+        """Find the connection to a gRPC peer such as "ipv4:127.0.0.1:4711".
+
+        Returns:
+            A counter that the caller must close. The result is None if there is no such TCP
+            connection, or if the system does not provide the counters.
+        """
         address = parse_peer(peer)
         if sys.platform != "linux" or address is None:
             return None
 
-        for _ in self._searches(address):
+        for _ in self._search_steps(address):
             descriptor = self._descriptors.pop(address, None)
             if descriptor is not None:
                 # struct.error: the kernel is too old to have these counters.
                 with suppress(OSError, struct.error):
-                    return self._open(descriptor, address)
+                    return self._open_counter(descriptor, address)
         return None
 
     def find_by_port(self, port: int) -> TcpCounter | None:
-        """Find the connection to a remote port on which data has arrived most recently."""
+        """Find the connection to a remote port, and return a counter that the caller must close.
+
+        Among several connections, open ones are preferred, and then the one on which data arrived
+        most recently. The result is None if there is no connection to the port.
+        """
         counters: list[TcpCounter] = []
         for descriptor in _open_descriptors():
+            # After these two calls, the index contains only this descriptor's connection, if any.
             self._descriptors.clear()
-            self._examine(descriptor)  # indexes at most one connection
+            self._index_descriptor(descriptor)
             is_duplicate = any(descriptor == counter.socket.fileno() for counter in counters)
             for host, peer_port in self._descriptors:
                 if peer_port == port and not is_duplicate:
                     with suppress(OSError, struct.error):
-                        counters.append(self._open(descriptor, (host, port)))
+                        counters.append(self._open_counter(descriptor, (host, port)))
         if not counters:
             return None
 
@@ -147,45 +173,52 @@ class ConnectionIndex:
             other.close()
         return counters[0]
 
-    def _searches(self, address: Address) -> Iterator[None]:
-        """Update the index in steps of increasing cost; yield whenever it may have `address`."""
-        yield  # an earlier search may have indexed it
+    def _search_steps(self, address: Address) -> Iterator[None]:
+        """Update the index in steps of increasing cost, and pause whenever it may have `address`.
+
+        The caller looks the address up at each pause, and stops iterating once it has succeeded.
+        """
+        yield  # an earlier search may have indexed the address
 
         # Examine the lowest descriptors that are not known to be connections.
-        gaps = 0
+        closed_count = 0
         for descriptor in self._with_state(_UNKNOWN):
-            is_open = self._examine(descriptor)
+            is_open = self._index_descriptor(descriptor)
             if not is_open:
-                gaps += 1
+                closed_count += 1
             if address in self._descriptors:
                 yield
-            if gaps > _MAX_GAPS:
+            if closed_count > _MAX_CLOSED_DESCRIPTORS:
                 break
 
         # An indexed descriptor may have been reused for this connection.
         self._descriptors.clear()
         for descriptor in self._with_state(_INDEXED):
-            self._examine(descriptor)
+            self._index_descriptor(descriptor)
         yield
 
         # Examine all open files.
         counted = list(self._with_state(_COUNTED))
         for descriptor in _open_descriptors():
-            self._examine(descriptor)
-        self._set_state(_COUNTED, *counted)  # keeps them out of the cheaper searches
+            self._index_descriptor(descriptor)
+        # Indexing reset their state. Restore it, so that the cheaper steps keep skipping them.
+        self._set_state(_COUNTED, *counted)
         yield
 
     def _with_state(self, state: int) -> Iterator[int]:
-        """The descriptors with a state in ascending order; unknown ones continue without end."""
+        """Yield the descriptors that have a state, in ascending order.
+
+        For `_UNKNOWN` the sequence is infinite, because it continues with unrecorded descriptors.
+        """
         descriptor = self._states.find(state)
         while descriptor >= 0:
             yield descriptor
             descriptor = self._states.find(state, descriptor + 1)
         if state == _UNKNOWN:
             while True:
-                yield len(self._states)  # examining it extends the states
+                yield len(self._states)  # the caller indexes this descriptor, which grows `_states`
 
-    def _examine(self, descriptor: int) -> bool:
+    def _index_descriptor(self, descriptor: int) -> bool:
         """Index a descriptor if it is a connection; return whether it is open."""
         self._set_state(_UNKNOWN, descriptor)
         try:
@@ -202,9 +235,9 @@ class ConnectionIndex:
                 self._set_state(_INDEXED, descriptor)
         return True
 
-    def _open(self, descriptor: int, address: Address) -> TcpCounter:
-        """Count a connection; raises OSError if the descriptor is no longer connected to it."""
-        # The family only sizes the buffer for addresses, so IPv6 also covers IPv4.
+    def _open_counter(self, descriptor: int, address: Address) -> TcpCounter:
+        """Open a counter; raises OSError if the descriptor is no longer connected to `address`."""
+        # The family only sets the size of the address buffer, so AF_INET6 also works for IPv4.
         duplicate = socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM)
         descriptors = (descriptor, duplicate.fileno())
         try:
@@ -231,7 +264,7 @@ class AcceptedConnection(NamedTuple):
 
     inode: int
     peer: Address
-    first_seen: float
+    first_seen: float  # the value of `now` in the scan that discovered the connection
 
 
 class AcceptedConnections:
@@ -239,13 +272,16 @@ class AcceptedConnections:
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._descriptors: dict[int, int] = {}  # by inode, as of the last scan
-        # By inode, oldest first. None marks a connection to a different port, or a closed one.
+        # Maps the inode of each socket in the last scan to its descriptor.
+        self._descriptors: dict[int, int] = {}
+        # Maps each examined inode to its connection, oldest first. The value is None if the socket
+        # belongs to a different port, or if `close` has shut it down.
         self._known: dict[int, AcceptedConnection | None] = {}
 
     def scan(self, now: float) -> list[AcceptedConnection]:
-        """The open connections, oldest first; new ones are `first_seen` at `now`."""
-        sockets: dict[int, int] = {}  # descriptors by inode, which omits duplicates
+        """Return the open connections, oldest first. New connections get `first_seen = now`."""
+        # Maps each inode to one descriptor, so that a duplicated socket is listed only once.
+        sockets: dict[int, int] = {}
         for descriptor in _open_descriptors():
             try:
                 status = os.fstat(descriptor)
@@ -260,7 +296,8 @@ class AcceptedConnections:
             with suppress(OSError), _duplicate(sockets[inode], inode) as duplicate:
                 peer = _peer_of(duplicate)
                 connection = AcceptedConnection(inode, peer, first_seen=now)
-                is_accepted = duplicate.getsockname()[1] == self._port
+                local_port = duplicate.getsockname()[1]
+                is_accepted = local_port == self._port
                 self._known[inode] = connection if is_accepted else None
         return [connection for connection in self._known.values() if connection is not None]
 
@@ -271,20 +308,23 @@ class AcceptedConnections:
             # Reading from a reused descriptor is harmless, so this needs no duplicate.
             borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, descriptor)
             try:
-                info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
+                info = borrowed.getsockopt(
+                    socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_LAYOUT.size
+                )
             finally:
                 borrowed.detach()
-            return TcpInfo(*_INFO.unpack(info)).received
+            return TcpInfo(*_TCP_INFO_LAYOUT.unpack(info)).received
         except (OSError, struct.error):
             return 0
 
     def close(self, connection: AcceptedConnection) -> None:
-        """Shut a connection down. Its owner then reads the end, and releases the descriptor."""
+        """Shut a connection down. gRPC then reads end-of-file, and closes the descriptor itself."""
         self._known[connection.inode] = None
         descriptor = self._descriptors[connection.inode]
         with suppress(OSError), _duplicate(descriptor, connection.inode) as duplicate:
             # Discard unsent data, so that a peer that does not read cannot keep it in the kernel.
-            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            linger_for_zero_seconds = struct.pack("ii", 1, 0)
+            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_zero_seconds)
             duplicate.shutdown(socket.SHUT_RDWR)
 
 
@@ -307,7 +347,7 @@ def parse_peer(peer: str) -> Address | None:
 
 
 def _open_descriptors() -> list[int]:
-    """The open descriptors of this process; none if /proc is unavailable."""
+    """List the open descriptors of this process. The list is empty if /proc is unavailable."""
     with suppress(OSError):
         return [int(name) for name in os.listdir("/proc/self/fd")]
     return []
@@ -323,7 +363,7 @@ def _peer_of(connection: socket.socket) -> Address:
 
 @lru_cache(maxsize=2**8)  # parsing is slow, and every join needs the same hosts several times
 def normalize_address(host: str) -> str:
-    """The canonical form of an IP address: IPv4 for an IPv4-mapped IPv6 address."""
+    """Return the canonical form of an IP address, which is IPv4 for an IPv4-mapped IPv6 address."""
     without_zone, _, _ = host.partition("%")
     address = ip_address(without_zone)
     mapped = getattr(address, "ipv4_mapped", None)
@@ -331,23 +371,38 @@ def normalize_address(host: str) -> str:
 
 
 class CongestionControl:
-    """Applies the --congestion option; raises ConfigError if it names an unavailable algorithm.
+    """Applies the --congestion option to connections.
 
     Cubic, the default of most systems, takes every lost packet as a sign of congestion, and is
     therefore slow on lossy links. BBR measures the rate instead (Cardwell et al., ACM Queue 2016).
+
+    Args:
+        choice: The name of an algorithm, "system" to keep the default, or "auto" to select BBR for
+            distant peers.
+
+    Raises:
+        ConfigError: `choice` names an algorithm that is unavailable.
     """
 
     def __init__(self, choice: str = AUTO) -> None:
         self._choice = choice
-        self.warnings: list[str] = []  # why "auto" could not select BBR; at most one entry
+        self.warnings: list[str] = []  # contains the warning for the first failure of `apply`
         if choice not in (AUTO, SYSTEM):
             with socket.socket() as probe:
-                if problem := _select(choice, probe):
+                if problem := _set_algorithm(choice, probe):
                     message = f"--congestion {choice} is unavailable: {problem}"
                     raise ConfigError(message, key="--congestion", code="unavailable")
 
     def apply(self, tcp: TcpCounter | None, address: str) -> str | None:
-        """Tune the connection to HOST:PORT, and return a warning on the first failure."""
+        """Set the algorithm of a connection, and limit its unsent data if the peer is distant.
+
+        Args:
+            tcp: The connection, or None if its socket was not found.
+            address: The peer's HOST:PORT, which decides whether it is distant if `tcp` is None.
+
+        Returns:
+            A warning the first time that the algorithm cannot be set, and otherwise None.
+        """
         is_far = not is_loopback(address)
         if tcp is not None:
             is_far = tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US
@@ -358,7 +413,7 @@ class CongestionControl:
             return None
 
         name = "bbr" if self._choice == AUTO else self._choice
-        problem = _select(name, None if tcp is None else tcp.socket)
+        problem = _set_algorithm(name, None if tcp is None else tcp.socket)
         if problem is None or self.warnings:
             return None
         effect = f"cannot use TCP congestion control {name}, so packet loss slows transfers"
@@ -366,12 +421,12 @@ class CongestionControl:
         return self.warnings[0]
 
 
-def _select(name: str, connection: socket.socket | None) -> str | None:
+def _set_algorithm(name: str, connection: socket.socket | None) -> str | None:
     """Set the algorithm of a socket; if that fails, return the problem and its fix."""
     if sys.platform != "linux":
         return "only Linux lets a program choose the algorithm; use a Linux host"
     try:
-        if connection is not None:  # otherwise it has already closed, or is shared
+        if connection is not None:  # None means that the connection has closed or is shared
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name.encode())
     except OSError as error:
         if error.errno == errno.EPERM:

@@ -7,30 +7,38 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import lru_cache
 
-# PyTorch's thread count before comlad first changed it; empty until then.
+# Once comlad has changed PyTorch's thread count, this list contains the original count.
 _original_torch_threads: list[int] = []
 
 
 def fork_safe_pool(
     workers: int, name: str, initializer: Callable[[], object] | None = None
 ) -> Callable[[], ThreadPoolExecutor]:
-    """Return a function that gets the thread pool, and creates a new one after a fork.
+    """Return a function that gets a thread pool, and that creates a new pool after a fork.
 
     A forked child inherits a pool without its threads, and would wait for them forever.
+
+    Args:
+        workers: The maximum number of threads.
+        name: The prefix of the threads' names.
+        initializer: A function that each thread calls when it starts.
     """
 
     @lru_cache(1)
     def pool(_pid: int) -> ThreadPoolExecutor:
         return ThreadPoolExecutor(workers, name, initializer)
 
-    pool(os.getpid())  # now, so that concurrent first calls cannot create two pools
+    pool(os.getpid())  # create it now, so that concurrent first calls cannot create two pools
     return lambda: pool(os.getpid())
 
 
 def use_torch_threads(count: int) -> None:
-    """Set PyTorch's thread count for the calling thread, and for threads that start later."""
+    """Set PyTorch's thread count for the calling thread, and for threads that start later.
+
+    PyTorch must already be imported.
+    """
     torch = sys.modules["torch"]
-    # Reading it also initializes this thread, which would otherwise adopt a later setting.
+    # Reading the count initializes this thread, which would otherwise adopt a later setting.
     before = torch.get_num_threads()
     if before != count:
         if not _original_torch_threads:
@@ -40,7 +48,7 @@ def use_torch_threads(count: int) -> None:
 
 @contextmanager
 def restoring_torch_threads() -> Iterator[None]:
-    """Restore the caller's PyTorch thread count, even if the block is first to import PyTorch."""
+    """Restore PyTorch's thread count after the block, even if the block imports PyTorch first."""
     torch = sys.modules.get("torch")
     count = torch.get_num_threads() if torch else None
     try:

@@ -1,11 +1,13 @@
 """End the descendants of a process that dies without cleaning up, as on SIGKILL (POSIX only).
 
-The process marks its children with an environment variable, which their own children inherit, even
-in a new session. A watchdog process waits for the end of a pipe that only the owner holds. It then
-sends SIGTERM to the marked processes and their descendants, and SIGKILL after a grace period.
+The owner, which is the process that uses `watchdog`, marks its children with an environment
+variable. Their own children inherit the variable, even in a new session. A watchdog process reads
+from a pipe that only the owner can write to, so the pipe closes when the owner dies. The watchdog
+then sends SIGTERM to the marked processes and their descendants, and SIGKILL after a grace period.
 
 A descendant escapes only if it has both cleared its environment and lost its parent, or if it runs
-as a different user. Linux's parent-death signal would reach only the direct children.
+as a different user. Linux's parent-death signal is not used, because it would reach only the direct
+children.
 """
 
 import os
@@ -22,17 +24,21 @@ from typing import IO, TYPE_CHECKING
 if TYPE_CHECKING:  # only the watchdog process needs it
     import psutil
 
-_GRACE_S = 10.0  # between SIGTERM and SIGKILL, so that a server can write its checkpoint
+# SIGKILL follows SIGTERM after this time, which lets a server write its checkpoint.
+_GRACE_S = 10.0
 _POLL_S = 0.1
-# A shell waits for the end of the pipe, because it needs far less memory than Python.
+# A shell waits for the pipe to close and only then starts Python, which needs far more memory.
 _WAIT_SCRIPT = 'read -r line; exec "$@"'
 
 
 @contextmanager
 def watchdog() -> Iterator[dict[str, str]]:
-    """Yield environment variables for the children that must end if this process dies in the block.
+    """Start a watchdog that ends the marked children if this process dies inside the block.
 
-    Leaving the block ends only the watchdog: the caller stops its own children.
+    Leaving the block ends only the watchdog, so the caller must stop its own children.
+
+    Yields:
+        The environment variables that mark a child. They are empty on systems other than POSIX.
     """
     if not hasattr(os, "killpg"):
         yield {}
@@ -41,6 +47,7 @@ def watchdog() -> Iterator[dict[str, str]]:
     marker = f"COMLAD_WATCHDOG_{secrets.token_hex(8)}"
     command = [sys.executable, "-P", "-m", __name__, marker]
     if shell := shutil.which("sh"):
+        # "sh" becomes the script's $0, and the Python command becomes its "$@".
         command = [shell, "-c", _WAIT_SCRIPT, "sh", *command]
 
     pipes = _pipes_closed_in_forks()
@@ -62,7 +69,10 @@ def watchdog() -> Iterator[dict[str, str]]:
 
 @cache
 def _pipes_closed_in_forks() -> set[IO[bytes]]:
-    """The pipes to the watchdogs, which a forked child would otherwise keep open."""
+    """Return the shared set of pipes to watchdogs, which every forked child closes.
+
+    If a child kept a pipe open, the watchdog would not notice the death of the owner.
+    """
     pipes: set[IO[bytes]] = set()
 
     def close_all() -> None:
@@ -74,17 +84,23 @@ def _pipes_closed_in_forks() -> set[IO[bytes]]:
 
 
 def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
-    """Terminate the processes that have the variable `marker`, and their descendants."""
+    """End the processes that have the environment variable `marker`, and their descendants.
+
+    Each process gets SIGTERM, and then SIGKILL if it is still running after `grace_s` seconds.
+    """
     import psutil
 
-    processes = _running(marker, known=set())
+    processes = _find_running(marker, known=set())
     for process in processes:
         with suppress(psutil.Error):
             process.terminate()
 
     kill_at = time.monotonic() + grace_s
     unkillable: set[psutil.Process] = set()
-    while processes := _running(marker, known=processes) - unkillable:
+    while True:
+        processes = _find_running(marker, known=processes) - unkillable
+        if not processes:
+            return
         if time.monotonic() >= kill_at:
             for process in processes:
                 try:
@@ -94,23 +110,24 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
         time.sleep(_POLL_S)
 
 
-def _running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Process]":
+def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Process]":
     """The running processes that are marked or `known`, and their descendants."""
     import psutil
 
-    found = []
-    children: dict[int, list[psutil.Process]] = {}  # by the parent's PID
+    matches = []
+    children: dict[int, list[psutil.Process]] = {}  # maps a PID to the children of that process
     for process in psutil.process_iter(["environ", "ppid", "status"]):
         if process.info["status"] == psutil.STATUS_ZOMBIE:
             continue
         children.setdefault(process.info["ppid"], []).append(process)
         environment = process.info["environ"] or {}  # None if access is denied
         if process in known or marker in environment:
-            found.append(process)
+            matches.append(process)
 
-    for process in found:  # grows while it is traversed
-        found.extend(children.pop(process.pid, ()))
-    return set(found)
+    # The list grows during this loop, which therefore reaches descendants at any depth.
+    for process in matches:
+        matches.extend(children.pop(process.pid, ()))
+    return set(matches)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ def run(program: str) -> float:
 def test_memory_is_recycled_only_when_no_view_of_it_is_left(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad.process.memory._unused", [])
+    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
     first = recycled(2**23, np.float32)
     first[0], address = 7, first.ctypes.data
     views = [first[1:][1:], np.frombuffer(first[1:].view(np.uint8).data[4:].toreadonly(), "<f4")]
@@ -42,7 +42,7 @@ def test_memory_is_recycled_only_when_no_view_of_it_is_left(
 
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory._unused", [])
+    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8)
 
 

@@ -226,7 +226,7 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
 
 
 def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory._unused", [])
+    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 2**20)
     decoder = RoundDecoder(sample_welcome(N, Q, 2))
 
