@@ -17,23 +17,32 @@ from comlad.datasets._samples import Array, Samples, as_data_error, check_data, 
 from comlad.errors import ConfigError
 
 _NPZ_NAMES = ("features", "labels", "owners", "test_features", "test_labels")
-_WITHOUT_OBJECTS = (
+_OBJECT_ARRAY_HINT = (
     "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
     ".toarray()"
 )
 _IDX_NAME = re.compile(
     r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
 )
+# Maps each type code in the header of an IDX file to its numpy dtype.
 _IDX_TYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
-# The maximum size of the dense feature matrix; rcv1, with 47,236 features, would need 7.1 GiB.
-_MAX_GIB = 4
-_MAX_SHOWN = 40  # characters of a malformed token in an error message
+# A LIBSVM file is expanded to a dense matrix of at most this size. This excludes the dataset rcv1,
+# whose 47,236 features would need 7.1 GiB.
+_MAX_DENSE_GIB = 4
+_MAX_QUOTED_CHARACTERS = 40  # an error message truncates a longer malformed token
 _MAX_INDEX_DIGITS = 9
 _GZIP_MAGIC = b"\x1f\x8b"
 
 
 def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
-    """Read the arrays `features` and `labels` and, if present, `owners` and a test set."""
+    """Read the samples of an .npz file.
+
+    The file has the arrays `features` and `labels`. It may also have `owners`, and a test set in
+    `test_features` and `test_labels`. If `needs_labels` is False, `labels` is optional too.
+
+    Raises:
+        ConfigError: The file is unreadable, or an array is missing or malformed.
+    """
     names, arrays = read_arrays(source, _NPZ_NAMES)
     required = ("features", "labels") if needs_labels else ("features",)
     for name in required:
@@ -72,7 +81,7 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
                     arrays[name] = archive[name]
             return list(archive.files), arrays
     except Exception as error:  # zipfile, zlib and numpy raise many types
-        hint = f"; {_WITHOUT_OBJECTS}" if "pickle" in str(error) else ""
+        hint = f"; {_OBJECT_ARRAY_HINT}" if "pickle" in str(error) else ""
         problem = f"{being_read} cannot be read ({error}){hint}"
         raise data_error(source, problem, "unreadable") from error
 
@@ -80,8 +89,9 @@ def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str
 def read_idx_directory(source: str) -> Samples:
     """Read the training images and labels of a directory, and its test set if it has one.
 
-    If the directory contains several datasets, as EMNIST does, append the prefix of one:
-    "gzip/emnist-letters" selects emnist-letters-train-images-idx3-ubyte.gz, ….
+    If the directory contains several datasets, as EMNIST does, `source` must end with the prefix of
+    one dataset's files. For example, "gzip/emnist-letters" selects the files in the directory gzip
+    whose names start with "emnist-letters-".
     """
     path = Path(source)
     files = idx_files(path)
@@ -121,7 +131,7 @@ def idx_files(source: Path) -> dict[tuple[str, str], Path]:
         return {}
 
     files = {}
-    # In this order, a plain file overrides its .gz.
+    # Reverse order visits NAME.gz before NAME, so an uncompressed file takes precedence.
     for path in sorted(directory.iterdir(), reverse=True):
         match = _IDX_NAME.fullmatch(path.name)
         if match is None:
@@ -141,7 +151,8 @@ def _read_idx(path: Path) -> Array:
     is_idx = len(content) >= 4 and content[:2] == b"\0\0" and content[2] in _IDX_TYPES
     check_data(is_idx, str(path), "the file is not in the IDX format", "unreadable")
     dtype = np.dtype(_IDX_TYPES[content[2]])
-    header_size = 4 + 4 * content[3]
+    axis_count = content[3]
+    header_size = 4 + 4 * axis_count
     shape = []
     if len(content) >= header_size:
         shape = np.frombuffer(content[4:header_size], ">u4").tolist()
@@ -161,6 +172,7 @@ def read_libsvm(source: str) -> Samples:
     is_idx = _IDX_NAME.fullmatch(Path(source).name)
     check_data(not is_idx, source, "this is a single IDX file; use its directory")
 
+    # Typed arrays need far less memory than lists; "d" is float64 and "q" is int64.
     labels = array("d")
     counts = array("q")  # the number of index:value pairs of each sample
     columns = array("q")
@@ -173,7 +185,7 @@ def read_libsvm(source: str) -> Samples:
             if not tokens:
                 continue
 
-            label = _number(tokens[0])
+            label = _parse_number(tokens[0])
             if not isfinite(label):
                 raise _token_error(source, number, line, tokens[0], expected="a numeric label")
             labels.append(label)
@@ -182,7 +194,7 @@ def read_libsvm(source: str) -> Samples:
             previous_index = 0
             for token in tokens[1:]:
                 index, _, value_text = token.partition(b":")
-                value = _number(value_text)
+                value = _parse_number(value_text)
                 if not index.isdigit() or not isfinite(value):
                     expected = "index:value, with an integer index and a finite value"
                     raise _token_error(source, number, line, token, expected=expected)
@@ -206,9 +218,9 @@ def _dense_matrix(
     check_data(len(columns) > 0, source, "the samples have no features", "missing")
     height = len(counts)
     width = int(np.max(columns)) + 1
-    gibibytes = height * width * 8 / 2**30
+    gibibytes = height * width * 8 / 2**30  # a float64 has 8 bytes
     problem = f"{height} samples of {width} features need {gibibytes:.1f} GiB"
-    check_data(gibibytes <= _MAX_GIB, source, f"{problem}; the limit is {_MAX_GIB} GiB")
+    check_data(gibibytes <= _MAX_DENSE_GIB, source, f"{problem}; the limit is {_MAX_DENSE_GIB} GiB")
 
     matrix = np.zeros((height, width))
     rows = np.repeat(np.arange(height), counts)
@@ -220,15 +232,16 @@ def _token_error(
     source: str, line_number: int, line: bytes, token: bytes, *, expected: str
 ) -> ConfigError:
     text = token.decode("ascii", "backslashreplace")
-    if len(text) > _MAX_SHOWN:
-        text = text[: _MAX_SHOWN - 1] + "…"
+    if len(text) > _MAX_QUOTED_CHARACTERS:
+        text = text[: _MAX_QUOTED_CHARACTERS - 1] + "…"
     problem = f"line {line_number} has {text!r} where the LIBSVM format requires {expected}"
     if line_number == 1 and b":" not in line:
         problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
     return data_error(source, problem, "unreadable")
 
 
-def _number(token: bytes) -> float:
+def _parse_number(token: bytes) -> float:
+    """Parse a number, and return NaN if the token is not one."""
     try:
         return float(token.replace(b"_", b"?"))  # float() would read 70_80 as 7080
     except ValueError:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from comlad.datasets._encoding import Encoding
 
 # The training arrays that are not indexed by sample.
-_METADATA = frozenset({"sizes", "scales", "classes", "class_weights"})
+_METADATA_ARRAYS = frozenset({"sizes", "scales", "classes", "class_weights"})
 
 # Named arrays of float64, float32, int64 or uint8, the types that can be sent to a device.
 Arrays = Mapping[str, NDArray[np.generic]]
@@ -21,21 +21,29 @@ Arrays = Mapping[str, NDArray[np.generic]]
 class Data:
     """The data of a problem.
 
-    Problems with samples have the arrays `features` (m, …) and `labels` (m,), or (m, length) for
-    tokens. The training samples are sorted by subset, and come with these arrays:
+    The m training samples are split into N subsets, and f_k is the loss on subset k. A problem with
+    samples has the arrays `features`, of shape (m, …), and `labels`, of shape (m,) or (m, length)
+    for tokens. The training samples are sorted by subset, and come with these arrays:
 
     - `sizes` (N,): the number of samples per subset; 0 for subsets that this process lacks;
     - `scales` (N,), optional: the factor s_k of each subset's summed loss in f_k (default: N/m);
-    - `classes` (1,), optional: K, for the labels 0..K−1 (default: the highest label + 1), or 0
-      if the labels are not classes;
+    - `classes` (1,), optional: the number of classes K, whose labels are 0..K−1 (default: the
+      highest label + 1), or 0 if the labels are not classes;
     - `class_weights` (K,), optional: the loss weight of each class (default: 1).
+
+    Attributes:
+        train: The training arrays, which the server sends to the devices.
+        held_out: The evaluation arrays, which stay on the server. It may be empty.
+        copies: The indices of the subsets that `with_copies` added for Byzantine devices.
+        encoding: The preprocessing of the samples. It is None on devices and for synthetic data.
+        warnings: Messages about suspected problems with the data.
     """
 
-    train: Arrays  # the server sends it to the devices
-    held_out: Arrays = field(default_factory=dict)  # stays on the server, for evaluation
-    copies: tuple[int, ...] = ()  # the Byzantine devices' subsets that duplicate other samples
-    encoding: Encoding | None = None  # the preprocessing; None on devices or for synthetic data
-    warnings: tuple[str, ...] = ()  # suspected problems with the data
+    train: Arrays
+    held_out: Arrays = field(default_factory=dict)
+    copies: tuple[int, ...] = ()
+    encoding: Encoding | None = None
+    warnings: tuple[str, ...] = ()
 
     @property
     def has_classes(self) -> bool:
@@ -62,12 +70,13 @@ class Data:
 
         members = np.split(np.arange(total), np.cumsum(sizes)[:-1])
         for subset in copies:
-            members.insert(subset, _draw(total, average_size, rng))
+            members.insert(subset, _draw_indices(total, average_size, rng))
 
-        train = _samples_of(self.train, np.concatenate(members))
+        train = _select_samples(self.train, np.concatenate(members))
         train["sizes"] = np.array([len(indices) for indices in members], np.int64)
         if "scales" in train:
-            positions = copies - np.arange(len(copies))  # np.insert counts only the old entries
+            # `copies` has positions in the result, but np.insert takes positions in the old array.
+            positions = copies - np.arange(len(copies))
             train["scales"] = np.insert(train["scales"], positions, 1 / average_size)
         return replace(self, train=train, copies=tuple(copies))
 
@@ -77,7 +86,7 @@ class Data:
             return self
         sizes = self.train["sizes"].astype(np.int64)
         kept = ~np.isin(np.arange(len(sizes)), self.copies)
-        train = _samples_of(self.train, np.repeat(kept, sizes))
+        train = _select_samples(self.train, np.repeat(kept, sizes))
         for name in ("sizes", "scales"):
             if name in train:
                 train[name] = train[name][kept]
@@ -92,25 +101,25 @@ class Data:
             return self
 
         sizes = self.train["sizes"].astype(np.intp)
-        chosen = _draw(int(sizes.sum()), count, rng)
+        chosen = _draw_indices(int(sizes.sum()), count, rng)
         labels = self.train.get("labels")
-        # Problems derive the number of classes from the highest label.
+        # Include a sample with the highest label, because it determines the number of classes.
         if self.has_classes and labels is not None and labels[chosen].max() < labels.max():
             chosen[-1] = labels.argmax()
             chosen.sort()
 
         subset_of = np.searchsorted(np.cumsum(sizes), chosen, side="right")
-        train = _samples_of(self.train, chosen)
+        train = _select_samples(self.train, chosen)
         train["sizes"] = np.bincount(subset_of, minlength=len(sizes))
         if not self.held_out:
             return replace(self, train=train)
 
-        # `evaluation_data` uses the same arrays as training and as held-out samples.
+        # If the training and held-out arrays are the same, as in `evaluation_data`, draw once.
         if labels is not None and labels is self.held_out.get("labels"):
             held_out = {name: train[name] for name in self.held_out}
         else:
             any_array = next(iter(self.held_out.values()))
-            rows = _draw(len(any_array), count, rng)
+            rows = _draw_indices(len(any_array), count, rng)
             held_out = {name: array[rows] for name, array in self.held_out.items()}
         return replace(self, train=train, held_out=held_out)
 
@@ -122,7 +131,7 @@ class Data:
         """
         test_summary = ""
         if self.held_out:
-            test_summary = "; " + _count(len(self.held_out["labels"]), "test sample")
+            test_summary = "; " + _format_count(len(self.held_out["labels"]), "test sample")
         if not self.train:
             return f"each device has its own{test_summary}"
         if "labels" not in self.train or "sizes" not in self.train:
@@ -131,11 +140,11 @@ class Data:
         train = self.without_copies().train
         labels = train["labels"]
         sizes = train["sizes"].astype(np.intp)
-        summary = _count(len(labels), "sample")
-        per_subset = _range(sizes, "sample")
+        summary = _format_count(len(labels), "sample")
+        per_subset = _format_range(sizes, "sample")
         if self.has_classes:
-            summary += " of " + _count(len(np.unique(labels)), "class")
-            per_subset += ", " + _range(_classes_per_subset(labels, sizes), "class")
+            summary += " of " + _format_count(len(np.unique(labels)), "class")
+            per_subset += ", " + _format_range(_classes_per_subset(labels, sizes), "class")
         elif labels.ndim == 2 and train["features"].dtype == np.int64:
             summary += f" of up to {labels.shape[1]} tokens"
 
@@ -152,7 +161,7 @@ def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.
     Args:
         train: The training arrays; see `Data`. Without `sizes`, each subset has one sample.
         subsets: The indices of the subsets to keep.
-        scales: s_k for all N subsets.
+        scales: The factor s_k of each of the N subsets, shape (N,).
 
     Returns:
         Training arrays in which the other subsets are empty. They may be views of `train`.
@@ -162,14 +171,14 @@ def select_subsets(train: Arrays, subsets: NDArray[np.intp], scales: NDArray[np.
     is_subset_kept[subsets] = True
     is_sample_kept = np.repeat(is_subset_kept, sizes)
 
-    first, last = np.flatnonzero(is_sample_kept)[[0, -1]]
-    span = slice(first, last + 1)
+    kept_rows = np.flatnonzero(is_sample_kept)
+    span = slice(kept_rows[0], kept_rows[-1] + 1)
     is_contiguous = is_sample_kept[span].all()  # then a slice avoids a copy
-    selected = _samples_of(train, span if is_contiguous else is_sample_kept)
+    selected = _select_samples(train, span if is_contiguous else is_sample_kept)
     selected["sizes"] = np.where(is_subset_kept, sizes, 0)
     selected["scales"] = scales
 
-    # The highest label may not occur in the selected subsets.
+    # State the number of classes, because the highest label may not occur in the selected subsets.
     labels = train.get("labels")
     if _are_classes(labels) and "classes" not in train:
         selected["classes"] = np.array([labels.max() + 1], np.int64)
@@ -189,25 +198,31 @@ def _are_classes(labels: NDArray[Any] | None) -> TypeGuard[NDArray[Any]]:
     return labels is not None and labels.ndim == 1 and labels.dtype.kind in "iu"
 
 
-def _samples_of(train: Arrays, chosen: "NDArray[Any] | slice") -> dict[str, NDArray[np.generic]]:
+def _select_samples(
+    train: Arrays, chosen: "NDArray[Any] | slice"
+) -> dict[str, NDArray[np.generic]]:
     """Select samples; the caller must update `sizes`."""
-    return {name: array if name in _METADATA else array[chosen] for name, array in train.items()}
+    return {
+        name: array if name in _METADATA_ARRAYS else array[chosen] for name, array in train.items()
+    }
 
 
-def _draw(samples: int, count: int, rng: Generator) -> NDArray[np.int64]:
-    """Draw distinct indices, in ascending order."""
+def _draw_indices(samples: int, count: int, rng: Generator) -> NDArray[np.int64]:
+    """Draw up to `count` distinct indices below `samples`, and return them in ascending order."""
     if count >= samples:
         return np.arange(samples)
     return np.sort(rng.choice(samples, count, replace=False, shuffle=False))
 
 
-def _range(counts: NDArray[np.intp], noun: str) -> str:
+def _format_range(counts: NDArray[np.intp], noun: str) -> str:
     least = int(counts.min())
     most = int(counts.max())
-    return _count(most, noun) if least == most else f"{least:,} to {_count(most, noun)}"
+    return (
+        _format_count(most, noun) if least == most else f"{least:,} to {_format_count(most, noun)}"
+    )
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     if number == 1:
         return f"1 {noun}"
     suffix = "es" if noun.endswith("s") else "s"

@@ -1,7 +1,8 @@
 """Federated data, which stays on the devices: `[problem] data = "devices"`.
 
-The server announces the columns or sample shape, the classes and the feature scales. Each device
-reads, validates and scales its own samples. The server may have a test set (`test`), which then
+The server announces the columns or sample shape, the classes, and the *scales*: the mean and the
+standard deviation with which each feature is standardized. Each device reads, validates and
+standardizes its own samples. The server may have a test set (`test`), which then
 provides the default columns and classes.
 
 All devices must standardize a feature in the same way, and the server's samples may not be
@@ -26,24 +27,27 @@ from comlad.rng import Purpose, device_generator
 
 T = TypeVar("T", bound=SampleData)
 
-# The mean and standard deviation of one or two samples would reveal the samples.
+# A device with fewer samples reports no scales, because they could reveal the samples.
 _MIN_SAMPLES = 5
-# The significant bits of a disclosed standard deviation; training needs no more.
-_BITS = 4
-_REMEDY = "set [problem] means and deviations to choose the scales"
-_CHECK_UNITS = "check that all devices use the same unit"
+# A device rounds each standard deviation to this many significant bits, which suffice for training.
+_DISCLOSED_BITS = 4
+_SET_SCALES_HINT = "set [problem] means and deviations to choose the scales"
+_CHECK_UNITS_HINT = "check that all devices use the same unit"
 
 
 def read_device_samples(
     problem: SampleData, source: str, devices: Sequence[int], *, private: bool = False
 ) -> dict[int, Samples]:
-    """Read and arrange the samples of some devices; return them unscaled, by ascending id.
+    """Read the samples of some devices, and put their columns and classes in the model's order.
 
     Args:
         problem: The settings that the server announced.
         source: The value of --data, in which {device} stands for the device id.
         devices: The ids of this process's devices.
         private: Mark a table's rows with invalid values as empty, instead of raising an error.
+
+    Returns:
+        A mapping from each device id, in ascending order, to its unscaled samples.
 
     Raises:
         ConfigError: A source cannot be read or does not fit the announced columns and classes.
@@ -58,7 +62,7 @@ def read_device_samples(
     samples = {}
     for device in sorted(devices):
         device_source = source.replace(DEVICE_ID, str(device))
-        # A Python file is executed only if --data names it.
+        # This executes a Python file only if the local option --data names one.
         device_source = load_references({"data": device_source})["data"]
         samples[device] = arrange(device_source, replace(read(device_source), test=None))
     return samples
@@ -74,9 +78,11 @@ def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) 
 
 
 def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: int) -> Arrays:
-    """Build N = `subsets` subsets from the result of `read_device_samples`.
+    """Encode the result of `read_device_samples` as training arrays with `subsets` subsets.
 
-    Subset k holds the samples of device k, and f_k is their mean loss. The other subsets are empty.
+    Subset k holds the samples of device k, and its function f_k is their mean loss. The subsets of
+    devices in other processes are empty. `Data` describes the arrays. If the samples were read
+    privately, the additional boolean array `is_empty` marks those that gradients must ignore.
     """
     encoding = described_encoding(problem)
     parts = [problem.encoded(encoding, raw.features, raw.labels) for raw in samples.values()]
@@ -110,10 +116,19 @@ def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: 
 def hold_out(
     problem: SampleData, arrays: Arrays, keys: Mapping[int, bytes]
 ) -> tuple[Arrays, dict[int, Arrays]]:
-    """Hold out the samples of `device_arrays` on which devices report their metrics.
+    """Hold out the samples on which devices report their metrics.
 
-    `keys` has the random key of each reporting device. Returns the remaining training arrays, and
-    the held-out `features` and `labels` by device id.
+    Args:
+        problem: The settings, whose `held_out` is the fraction to hold out.
+        arrays: The result of `device_arrays`.
+        keys: Maps the id of each reporting device to its `device_key`, which selects the samples.
+
+    Returns:
+        The remaining training arrays, and a mapping from each reporting device to its held-out
+        `features` and `labels`.
+
+    Raises:
+        ConfigError: A device would hold out none or all of its samples.
     """
     sizes = arrays["sizes"].copy()
     ends = np.cumsum(sizes)
@@ -126,7 +141,8 @@ def hold_out(
         hint = f"device {device} would hold out {count} of its {size} samples"
         require(0 < count < size, "held_out", problem.held_out_fraction, requirement, hint)
 
-        # Unlike a permutation, this keeps most of the selection if samples are appended later.
+        # Give each sample a random rank. Unlike `rng.permutation`, this keeps most of the selection
+        # if samples are appended to the data later.
         rng = device_generator(key, Purpose.HELD_OUT, 0)
         order = rng.random(size).argsort(kind="stable")
         start = ends[device] - size
@@ -149,8 +165,12 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
     """Read and arrange the server's test set.
 
     Returns:
-        The problem with its columns, classes and class weights filled in from the test set; the
-        unscaled samples, or None if there is no test set; and warnings about the classes.
+        Three values. The first is a copy of the problem in which the test set has filled in the
+        columns, the classes and the class weights. The second is the unscaled test samples, or None
+        if there is no test set. The third is the warnings about the classes.
+
+    Raises:
+        ConfigError: The test set cannot be read, or does not fit the settings.
     """
     source = problem.test
     if source is None:
@@ -186,7 +206,7 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
 
 
 def described_encoding(problem: SampleData) -> Encoding:
-    """The encoding that a problem's settings specify."""
+    """Build the encoding from the columns, classes and scales in a problem's settings."""
     scales = None
     if problem.means and problem.deviations:
         scales = Scales(np.array(problem.means), np.array(problem.deviations))
@@ -209,7 +229,12 @@ def described_encoding(problem: SampleData) -> Encoding:
 def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subsets: int) -> Data:
     """Wrap encoded test samples as the data of an objective that is only evaluated.
 
-    Without test samples, a single all-zero sample determines the model's dimension and dtype.
+    Args:
+        problem: The settings.
+        encoding: The encoding of the samples.
+        test: The encoded `features` and `labels`, which also serve as the training data. If it is
+            empty, a placeholder sample determines the model's dimension and dtype instead.
+        subsets: The number of subsets. All samples are put in the first subset.
     """
     train = test or problem.blank_sample(encoding)
     sizes = np.zeros(subsets, np.int64)
@@ -219,7 +244,10 @@ def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subse
 
 
 def open_columns(problem: object) -> tuple[str, ...]:
-    """The columns whose scales are not known yet; the label comes last."""
+    """Name the columns that must be standardized, but whose scales are not known yet.
+
+    If the label is one of them, it comes last. Only federated data can have such columns.
+    """
     if not is_on_devices(problem):
         return ()
 
@@ -232,30 +260,41 @@ def open_columns(problem: object) -> tuple[str, ...]:
 
 
 def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
-    """The rounded scales that a device reports for the open columns of its arranged samples.
+    """Compute the scales that a device reports for the open columns of its arranged samples.
 
-    Both numbers are multiples of a power of two between 1/16 and 1/8 of the standard deviation.
-    For a constant column, the mean is exact. Returns None if no column is open or if the device
-    has fewer than 5 samples.
+    To disclose less, the mean and the standard deviation are both rounded to multiples of a step.
+    The step is a power of two between 1/16 and 1/8 of the standard deviation. The mean of a
+    constant column is not rounded.
+
+    Returns:
+        The scales, or None if no column is open or if the device has fewer than 5 samples.
     """
     if len(samples.labels) < _MIN_SAMPLES or not open_columns(problem):
         return None
 
     means, deviations = _open_scales(problem, samples)
-    _, exponents = np.frexp(deviations)
-    steps = np.ldexp(1.0, exponents - _BITS)
+    _, exponents = np.frexp(deviations)  # 2^exponent is the next power of two above the deviation
+    steps = np.ldexp(1.0, exponents - _DISCLOSED_BITS)
     rounded_means = np.where(deviations > 0, np.round(means / steps) * steps, means)
     rounded_deviations = np.round(deviations / steps) * steps
     return Scales(rounded_means, rounded_deviations)
 
 
 def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
-    """Set the scales of the open columns from the devices' reports; also return warnings.
+    """Set the scales of the open columns by robustly aggregating the devices' reports.
 
     The mean is the trimmed mean of the reported means. The variance is the trimmed mean of the
-    devices' mean squared distances from it, so it includes the differences between devices.
-    Trimming f values at each end keeps both within the range of the honest reports. With 2f or
-    fewer reports, the server's samples are used instead.
+    devices' mean squared distances from that mean, so it includes the differences between devices.
+    Trimming f values at each end keeps both within the range of the honest reports.
+
+    Args:
+        problem: A problem with open columns.
+        reports: Maps each device id to its `disclosed_scales`. With 2f or fewer reports, the test
+            set provides the scales instead. Without a test set, the columns then stay unscaled.
+        f: The number of Byzantine devices to tolerate.
+
+    Returns:
+        A copy of the problem that has the scales, and warnings for the user.
     """
     names = open_columns(problem)
     _, test, _ = read_test_samples(problem)
@@ -268,7 +307,8 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
 
     devices = sorted(reports)
     # Both have the shape (devices, columns).
-    means, deviations = np.stack([reports[device] for device in devices], axis=1)
+    means = np.stack([reports[device].means for device in devices])
+    deviations = np.stack([reports[device].deviations for device in devices])
     common_mean = _trimmed_mean(means, f)
     squared_distances = deviations**2 + (means - common_mean) ** 2
     common_deviation = np.sqrt(_trimmed_mean(squared_distances, f))
@@ -278,7 +318,7 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
     if rare := names_where(names, varies_rarely):
         warnings.append(
             f"{rare}: not scaled, because it varies on at most {f} devices, which could be "
-            f"Byzantine. A robust aggregator may keep its weight at 0; {_REMEDY}"
+            f"Byzantine. A robust aggregator may keep its weight at 0; {_SET_SCALES_HINT}"
         )
     if test is not None and test.features.ndim == 2:
         is_constant_in_test = _open_scales(problem, test).deviations == 0
@@ -296,7 +336,7 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
         far_devices = names_where(device_names, is_far.any(axis=1))
         warnings.append(
             f"{far}: devices {far_devices} report values more than {FAR} standard deviations from "
-            f"the common mean; {_CHECK_UNITS}, or {_REMEDY}"
+            f"the common mean; {_CHECK_UNITS_HINT}, or {_SET_SCALES_HINT}"
         )
 
     problem = _with_scales(problem, Scales(common_mean, common_deviation))
@@ -317,15 +357,19 @@ def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tupl
 
     count = len(open_columns(problem))
     identity = Scales(means=np.zeros(count), deviations=np.ones(count))
-    return _with_scales(problem, identity), [f"{reason}, so nothing is scaled; {_REMEDY}"]
+    return _with_scales(problem, identity), [f"{reason}, so nothing is scaled; {_SET_SCALES_HINT}"]
 
 
 def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
-    """Set the scales of the open columns from the server's samples; also return warnings."""
+    """Set the scales of the open columns from the server's arranged test samples.
+
+    Returns:
+        A copy of the problem that has the scales, and warnings for the user.
+    """
     means, deviations = _open_scales(problem, test)
     warnings = []
     if constant := names_where(open_columns(problem), deviations == 0):
-        warnings.append(f"{constant}: not scaled (constant in the test set); {_REMEDY}")
+        warnings.append(f"{constant}: not scaled (constant in the test set); {_SET_SCALES_HINT}")
 
     scales = Scales(means, np.where(deviations > 0, deviations, 1))
     return _with_scales(problem, scales), warnings
@@ -338,7 +382,8 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
         return []
 
     means, deviations = encoding.scales
-    distances = []  # for each device, the root mean square distance of each column from its mean
+    # For each device, compute the root mean square distance of each column from the common mean.
+    distances = []
     for device_samples in samples.values():
         local = Scales.of(device_samples.features)
         distances.append(np.hypot(local.deviations, local.means - means))
@@ -351,7 +396,7 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     if far := names_where(names, is_far & (deviations > 0)):
         warnings.append(
             f"{far}: values in --data are more than {FAR} standard deviations from the "
-            f"experiment's mean; {_CHECK_UNITS}"
+            f"experiment's mean; {_CHECK_UNITS_HINT}"
         )
     return warnings
 
@@ -371,8 +416,10 @@ def _open_scales(problem: SampleData, samples: Samples) -> Scales:
         parts.append(Scales.of(samples.features))
     if _lacks_label_scale(problem):
         parts.append(Scales.of(samples.labels))
-    means, deviations = np.concatenate(parts, axis=1)
-    return Scales(means, deviations)
+    return Scales(
+        means=np.concatenate([part.means for part in parts]),
+        deviations=np.concatenate([part.deviations for part in parts]),
+    )
 
 
 def _with_scales(problem: T, scales: Scales) -> T:

@@ -15,8 +15,8 @@ from comlad.datasets._samples import Array, Samples, check_data, data_error, is_
 from comlad.errors import listed
 
 REGRESSION_HINT = 'for a regression, use kind = "ridge-regression", or "torch" with loss = "mse"'
-# The dtypes that cannot be sent to a device, and their replacements.
-_WIDENED = {
+# Maps each dtype that cannot be sent to a device to the dtype that replaces it.
+_WIDER_DTYPES = {
     "int8": "int64",
     "int16": "int64",
     "int32": "int64",
@@ -53,6 +53,7 @@ class Scales(NamedTuple):
     def standardized(self, values: Array) -> Array:
         """Standardize samples of shape (m, …); constant columns become 0."""
         result: Array = values.reshape(len(values), -1) - self.means
+        # Dividing by infinity turns a constant column into zeros.
         result /= np.where(self.deviations > 0, self.deviations, np.inf)
         return result.reshape(values.shape)
 
@@ -61,16 +62,27 @@ class Scales(NamedTuple):
 class Encoding:
     """The mapping from raw samples to a model's inputs and targets.
 
-    Samples are first *arranged* (columns in the model's order, classes as 0 … K−1), then *scaled*.
+    Samples are encoded in two steps. First they are *arranged*: the columns are put in the model's
+    order, and the K classes become the indices 0 … K−1. Then they are *scaled*, which standardizes
+    them. In all methods, `source` names the origin of the samples for error messages.
+
+    Attributes:
+        label: The name of the label column in tables.
+        shape: The shape of one sample.
+        columns: The feature names in the model's order, or None if the features are unnamed.
+        classes: The names of the classes 0 … K−1, or None if the labels are not classes.
+        scales: The scales of the features, or None to leave the features unchanged.
+        label_scale: The scale of regression targets, or None to leave the targets unchanged.
+        raw_labels: If True and `classes` is None, numeric labels keep their values and shape.
     """
 
-    label: str  # the name of the label column in tables
-    shape: tuple[int, ...]  # of one sample
-    columns: tuple[str, ...] | None = None  # in the model's order; None if features are unnamed
-    classes: tuple[str, ...] | None = None  # the names of the classes 0 … K−1; None in a regression
-    scales: Scales | None = None  # of the features; None leaves them unchanged
-    label_scale: Scales | None = None  # of regression targets; None leaves them unchanged
-    raw_labels: bool = False  # without classes, labels keep their values, shape and dtype
+    label: str
+    shape: tuple[int, ...]
+    columns: tuple[str, ...] | None = None
+    classes: tuple[str, ...] | None = None
+    scales: Scales | None = None
+    label_scale: Scales | None = None
+    raw_labels: bool = False
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "Encoding":
@@ -136,7 +148,7 @@ class Encoding:
 
         are_labels_unparsed = self._keeps_raw(samples.labels) and samples.is_empty is None
         if samples.labels.ndim > 1 or are_labels_unparsed:
-            # Here, errors depend only on shapes and dtypes, which are public.
+            # Such labels can cause an error only through their shape or dtype, which are public.
             samples = self.arranged(source, samples)
             return replace(samples, is_empty=np.zeros(len(features), bool))
 
@@ -179,7 +191,7 @@ class Encoding:
         if self._keeps_raw(labels):
             problem = "labels are booleans; convert them to integers or floats, or set classes"
             check_data(labels.dtype != bool, source, problem, "wrong-type")
-            dtype = _WIDENED.get(labels.dtype.name, labels.dtype)
+            dtype = _WIDER_DTYPES.get(labels.dtype.name, labels.dtype)
             return labels.astype(dtype, copy=False)
 
         problem = f"labels has shape {labels.shape}; expected one label per sample"
@@ -190,7 +202,7 @@ class Encoding:
 
         indices = self.class_indices(labels)
         if indices.min() < 0:
-            first_unknown = indices.argmin()
+            first_unknown = indices.argmin()  # the first index of −1
             unknown_name = _label_text(labels[first_unknown].item())
             suggestion = listed([f'"{name}"' for name in (*self.classes, unknown_name)])
             problem = f"sample {first_unknown + 1} has the unknown label {unknown_name!r}"
@@ -218,7 +230,7 @@ class Encoding:
 
     def _matched_by_position(self, source: str, samples: Samples) -> Array:
         """Check the shape of unnamed features, and restore zeros that their format omits."""
-        # Ignoring the names could silently mix up the columns of two files.
+        # Refuse named columns here, because matching them by position could silently mix them up.
         problem = "the columns have names, so they must be listed in [problem] columns"
         check_data(samples.columns is None, source, problem, "mismatch")
 
@@ -234,14 +246,14 @@ class Encoding:
     def _column_positions(self, source: str, names: tuple[str, ...]) -> list[int]:
         """The position in `names` of each of the model's columns."""
         expected = self.columns or ()
-        faults = []
+        problems = []
         if missing := [name for name in expected if name not in names]:
-            faults.append(f"missing columns: {listed(missing)}")
+            problems.append(f"missing columns: {listed(missing)}")
         if unexpected := [name for name in names if name not in expected]:
-            faults.append(f"unexpected columns: {listed(unexpected)}")
-        if faults:
-            faults.append(f"the model expects {listed([*expected, self.label])}")
-            raise data_error(source, "; ".join(faults), "mismatch")
+            problems.append(f"unexpected columns: {listed(unexpected)}")
+        if problems:
+            problems.append(f"the model expects {listed([*expected, self.label])}")
+            raise data_error(source, "; ".join(problems), "mismatch")
         return [names.index(name) for name in expected]
 
     def _keeps_raw(self, labels: Array) -> bool:
@@ -249,7 +261,11 @@ class Encoding:
 
 
 def class_names(source: str, labels: Array) -> tuple[str, ...]:
-    """The distinct labels as text, in ascending order; raises ConfigError for a fraction."""
+    """Return the distinct labels as text, in ascending order.
+
+    Raises:
+        ConfigError: A label is a number with a fractional part, which suggests a regression.
+    """
     distinct_labels = np.unique(labels)
     if distinct_labels.dtype.kind == "f":
         fractions = distinct_labels[distinct_labels % 1 != 0]
@@ -271,7 +287,8 @@ def normalized_label(label: object) -> str:
 
 def _regression_targets(source: str, labels: Array) -> Array:
     if labels.dtype.kind == "U":
-        first_text = int(np.argmin([is_number(label) for label in labels]))
+        is_text = [not is_number(label) for label in labels]
+        first_text = int(np.argmax(is_text))
         problem = f"sample {first_text + 1} has the label {str(labels[first_text])!r}"
         raise data_error(source, f"{problem}, but a regression needs numbers", "wrong-type")
     return labels.astype(np.float64)

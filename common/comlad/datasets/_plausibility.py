@@ -10,18 +10,22 @@ from comlad.errors import listed
 
 # A single value is suspicious at this distance from the mean, in standard deviations.
 FAR = 20
-# The same limit for the average of many values.
-_FAR_ON_AVERAGE = 4
+# The mean of a column's values is suspicious at this distance, in standard deviations.
+_MAX_MEAN_DEVIATIONS = 4
 # With fewer rows, any pattern could be a coincidence.
 _MIN_ROWS = 20
-# The maximum ratio of a column's standard deviation to its 10–90 % range; a Gaussian has 0.39.
-_MAX_SPREAD = 3
+# A column has outliers if its standard deviation exceeds this multiple of the distance between its
+# 10th and 90th percentiles. For a normal distribution, that ratio is 0.39.
+_MAX_SPREAD_RATIO = 3
 # Integer labels with more distinct values than this are rarely classes.
 _MANY_CLASSES = 20
 
 
 def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
-    """Warn about id columns and outliers in an arranged table whose rows are in file order."""
+    """Warn about table columns that look like row ids, or that have extreme outliers.
+
+    The samples must be arranged and still in file order, because ids are detected by their order.
+    """
     names = encoding.columns
     values = samples.features
     if names is None or len(values) < _MIN_ROWS:
@@ -43,29 +47,33 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
         names = (*names, encoding.label)
         values = np.column_stack([values, samples.labels])
     low, high = np.quantile(values, [0.1, 0.9], axis=0, method="nearest")
-    is_spread = (high > low) & (values.std(axis=0) > _MAX_SPREAD * (high - low))
-    if spread := names_where(names, is_spread):
+    has_outliers = (high > low) & (values.std(axis=0) > _MAX_SPREAD_RATIO * (high - low))
+    if outlier_columns := names_where(names, has_outliers):
         warnings.append(
-            f"{spread}: a few outliers dominate the scale; replace them if they mark missing "
-            "values (such as -999), otherwise try the logarithm"
+            f"{outlier_columns}: a few outliers dominate the scale; replace them if they mark "
+            "missing values (such as -999), otherwise try the logarithm"
         )
     return warnings
 
 
 def far_columns(encoding: Encoding, features: Array) -> str:
-    """List the columns of arranged, unscaled rows that are far outside the encoding's scales."""
+    """Name the columns whose values are far from the means of the encoding.
+
+    `features` has arranged but unscaled rows. The result is "" if no column is far.
+    """
     if encoding.scales is None or features.ndim != 2:
         return ""
-    # Skip ones: in a rare one-hot column, they are many standard deviations from the mean.
+    # Ignore values of exactly 1. In a one-hot column of a rare category, a 1 is legitimately many
+    # standard deviations from the mean.
     scaled = np.where(features == 1, 0, encoding.scales.standardized(features))
     is_far = np.abs(scaled).max(axis=0) > FAR
     if len(features) >= _MIN_ROWS:
-        is_far |= np.abs(scaled.mean(axis=0)) > _FAR_ON_AVERAGE
+        is_far |= np.abs(scaled.mean(axis=0)) > _MAX_MEAN_DEVIATIONS
     return names_where(encoding.feature_names, is_far)
 
 
 def regression_hint(classes: tuple[str, ...]) -> str:
-    """Suggest a regression if the classes look like its targets; otherwise return ""."""
+    """Return advice to use a regression if there are many integer classes, and otherwise ""."""
     are_integers = all(name.lstrip("-").isdecimal() for name in classes)
     return REGRESSION_HINT if are_integers and len(classes) > _MANY_CLASSES else ""
 

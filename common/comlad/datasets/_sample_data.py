@@ -1,4 +1,8 @@
-"""The settings that all problems with samples share: the data source and how it is split."""
+"""The settings that all problems with samples share: the data source and how it is split.
+
+The m training samples are split into N subsets, and f_k is the loss on subset k. A classification
+has K classes. `Encoding` explains the difference between arranged and scaled samples.
+"""
 
 from dataclasses import dataclass, replace
 from math import prod
@@ -22,7 +26,7 @@ DEVICES = "devices"  # the value of the key `data` for federated data
 SCALE_KEYS = ("means", "deviations", "label_scale")
 _SOURCE_KEYS = ("data", "label", "owner")
 _SPLIT_KEYS = ("split", "split_among", "alpha", "similarity", "sizes", "held_out", "data_seed")
-_HELD_OUT = 0.2
+_DEFAULT_HELD_OUT_FRACTION = 0.2
 _MAX_CLASSES = 10**6
 
 
@@ -145,8 +149,8 @@ class SampleData(Validated):
             require(are_distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
 
         if isinstance(weights, tuple):
-            valid = all(0 < weight < np.inf for weight in weights)
-            require(valid, "class_weights", weights, "must be positive numbers")
+            is_valid = all(0 < weight < np.inf for weight in weights)
+            require(is_valid, "class_weights", weights, "must be positive numbers")
 
     def _check_device_keys(self) -> None:
         reason = 'cannot be combined with data = "devices"'
@@ -160,8 +164,8 @@ class SampleData(Validated):
         if columns is not None:
             self._forbid(("shape",), "cannot be combined with columns")
             are_distinct = len(set(columns)) == len(columns)
-            valid = len(columns) > 0 and are_distinct and self.label not in columns
-            require(valid, "columns", columns, "must be distinct names, excluding the label")
+            is_valid = len(columns) > 0 and are_distinct and self.label not in columns
+            require(is_valid, "columns", columns, "must be distinct names, excluding the label")
         if self.shape is not None:
             require(
                 min(self.shape, default=0) > 0, "shape", self.shape, "must be positive integers"
@@ -193,15 +197,17 @@ class SampleData(Validated):
             raise ConfigError(message, key="deviations", code="mismatch")
 
         require(bool(np.isfinite(means).all()), "means", means, "must be finite")
-        valid = all(0 <= deviation < np.inf for deviation in deviations)
-        require(valid, "deviations", deviations, "must be finite and at least 0")
+        is_valid = all(0 <= deviation < np.inf for deviation in deviations)
+        require(is_valid, "deviations", deviations, "must be finite and at least 0")
 
         scale = self.label_scale
         if scale is not None:
             if not self.is_regression():
                 raise _conflict("label_scale", "can only be set in a regression")
-            valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
-            require(valid, "label_scale", scale, "must be a mean and a positive standard deviation")
+            is_valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
+            require(
+                is_valid, "label_scale", scale, "must be a mean and a positive standard deviation"
+            )
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
@@ -220,11 +226,15 @@ class SampleData(Validated):
 
     @property
     def held_out_fraction(self) -> float:
-        return _HELD_OUT if self.held_out is None else self.held_out
+        return _DEFAULT_HELD_OUT_FRACTION if self.held_out is None else self.held_out
 
     @property
     def splits_among_honest(self) -> bool:
-        """True if only honest devices get a share of the data, provided that tasks are fixed."""
+        """True if the samples are to be split among only the honest devices.
+
+        This reflects only the keys of [problem]. The caller must also check that each device keeps
+        one subset, and that the Byzantine devices never change.
+        """
         if self.split_among is not None:
             return self.split_among == "honest"
         defaults_to_owner = self.split is None and self.owner is not None
@@ -301,7 +311,7 @@ class SampleData(Validated):
         return np.bincount(labels.astype(np.intp), weights=sample_weights, minlength=classes)
 
     def encoded(self, encoding: Encoding, features: Array, labels: Array) -> Arrays:
-        """Convert arranged samples to the arrays that the objective uses."""
+        """Standardize and preprocess arranged samples, and return their `features` and `labels`."""
         if encoding.scales:
             features = encoding.scales.standardized(features)
         if encoding.label_scale:
@@ -309,10 +319,17 @@ class SampleData(Validated):
         return self.preprocessed({"features": features, "labels": labels})
 
     def class_arrays(self, encoding: Encoding) -> Arrays:
-        """The training arrays `classes` and `class_weights`, if they apply."""
+        """Build the training arrays `classes` and `class_weights` that `Data` describes.
+
+        An array is omitted if it does not apply.
+
+        Raises:
+            ConfigError: The key `class_weights` does not have one number for each class.
+        """
         if encoding.classes is None:
             if self.has_raw_labels():
-                return {"classes": np.zeros(1, np.int64)}  # even integer labels are not classes
+                # Zero classes tells the objective not to treat integer labels as classes.
+                return {"classes": np.zeros(1, np.int64)}
             return {}
 
         count = len(encoding.classes)
@@ -332,7 +349,7 @@ class SampleData(Validated):
         return class_names(source, labels)
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
-        """Apply problem-specific preprocessing to `features` and `labels`."""
+        """Return the `features` and `labels` after any preprocessing that a subclass adds."""
         return arrays
 
     def standardizes(self, shape: tuple[int, ...]) -> bool:
@@ -342,9 +359,11 @@ class SampleData(Validated):
         return bool(self.standardize)
 
     def standardizes_labels(self) -> bool:
+        """Return True if the labels are regression targets that are standardized."""
         return self.is_regression() and self.standardize is not False
 
     def is_regression(self) -> bool:
+        """Return True if the labels are continuous targets. A subclass may override this."""
         return False
 
     def accepts_real_labels(self) -> bool:
@@ -356,11 +375,14 @@ class SampleData(Validated):
         return False
 
     def read(self, subsets: int) -> Samples:
-        """Read the samples of `data`, with their original labels, for this many subsets."""
+        """Read the samples of `data` with their original labels.
+
+        `subsets` is the number of subsets, which a subclass needs if each has its own source.
+        """
         return self.read_source(self.data)
 
     def read_source(self, source: str) -> Samples:
-        """Read `data`, `test` or a device's source."""
+        """Read one source, which is the value of `data`, of `test`, or of a device's --data."""
         return read_samples(source, self.label, self.owner)
 
     def read_privately(self, source: str) -> Samples:
@@ -371,12 +393,12 @@ class SampleData(Validated):
         return self.read_source(source)
 
     def blank_sample(self, encoding: Encoding) -> Arrays:
-        """One encoded placeholder sample, for a process that has no data."""
+        """Build one encoded placeholder sample, for a process that has no data."""
         label: Array
         if encoding.classes is not None:
             label = np.zeros(1, np.int64)
         elif self.has_raw_labels():
-            label = np.zeros((1, 0))  # the shape and dtype are unknown
+            label = np.zeros((1, 0))  # empty, because the shape and dtype of raw labels are unknown
         else:
             label = np.zeros(1, np.float64)
         return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
@@ -421,7 +443,7 @@ def weights_by_samples(problem: object) -> bool:
 
 
 def states_samples_at_join(problem: object) -> bool:
-    """Return True if devices must state their sample counts when they join, in `Ready`.
+    """Return True if devices must state their sample counts in the `Ready` message when they join.
 
     A training script instead states its count with each update.
     """
@@ -429,7 +451,7 @@ def states_samples_at_join(problem: object) -> bool:
 
 
 def balanced_weights(counts: Array) -> Array:
-    """Class weights that are inversely proportional to the counts; 1 for an empty class."""
+    """Return the weight mean(counts) / count for each class, or 1 for a class without samples."""
     return np.asarray(counts.mean() / np.where(counts > 0, counts, counts.mean()))
 
 

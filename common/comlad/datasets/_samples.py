@@ -13,7 +13,8 @@ from comlad.errors import ConfigError, ErrorCode, listed
 
 Array = NDArray[Any]
 
-# The spellings of R, pandas, SQL, spreadsheets and the UCI datasets. "None" is often a class name.
+# R, pandas, SQL, spreadsheets and the UCI datasets write a missing value in these ways. "None" is
+# deliberately absent, because it is often the name of a class.
 MISSING_VALUES = frozenset(
     {"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "?"}
 )
@@ -21,16 +22,30 @@ MISSING_VALUES = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """Labelled samples, with the source's test set if it has one."""
+    """The m labelled samples of a data source, with its test set if it has one.
 
-    features: Array  # shape (m, …); float32, float64, or uint8 for images
-    labels: Array  # integers, strings or regression targets; shape (m,), or (m, …) for custom loss
-    owners: Array | None = None  # the user or site of each sample, shape (m,)
-    test: tuple[Array, Array] | None = None  # features and labels
-    columns: tuple[str, ...] | None = None  # the feature names, if the source has any
-    omits_zeros: bool = False  # the format drops trailing features that are 0 in all samples
-    has_labels: bool = True  # if False, `labels` is all zeros
-    is_empty: Array | None = None  # with a privacy ledger, the samples to ignore; shape (m,)
+    Attributes:
+        features: An array of shape (m, …). It is float32 or float64, or uint8 for images.
+        labels: Classes (integers or strings) or regression targets, shape (m,). A custom loss also
+            accepts the shape (m, …).
+        owners: The user or site to which each sample belongs, shape (m,).
+        test: The features and the labels of the test set.
+        columns: The feature names, if the source has any.
+        omits_zeros: True if the file format drops trailing features that are 0 in all samples, as
+            LIBSVM does.
+        has_labels: False if the labels are unknown. `labels` then contains only zeros.
+        is_empty: With a privacy ledger, a boolean mask of shape (m,) that marks invalid samples.
+            Gradients ignore these samples, because an error would reveal their values.
+    """
+
+    features: Array
+    labels: Array
+    owners: Array | None = None
+    test: tuple[Array, Array] | None = None
+    columns: tuple[str, ...] | None = None
+    omits_zeros: bool = False
+    has_labels: bool = True
+    is_empty: Array | None = None
 
     @classmethod
     def checked(
@@ -80,7 +95,7 @@ class Samples:
 
 
 def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
-    """An error in a data source, attributed to the key `data`."""
+    """Build the error "SOURCE: PROBLEM" for a data source, attributed to the key `data`."""
     return ConfigError(f"{source}: {problem}", key="data", code=code)
 
 
@@ -92,7 +107,7 @@ def check_data(valid: bool, source: str, problem: str, code: ErrorCode = "invali
 
 @contextmanager
 def as_data_error(source: str, problem: str, code: ErrorCode = "unreadable") -> Iterator[None]:
-    """Turn the many exception types of parsers into a `data_error` that quotes them."""
+    """Turn an exception from a parser into a `data_error` that ends with the parser's message."""
     try:
         yield
     except (ConfigError, MemoryError):
@@ -112,7 +127,7 @@ def reading_test_set() -> Iterator[None]:
 
 
 def names_where(names: tuple[str, ...], applies: Array) -> str:
-    """List the names that a boolean mask selects."""
+    """Join the names that the boolean mask `applies` selects, or return "" for none."""
     return listed([names[i] for i in np.flatnonzero(applies)])
 
 
@@ -133,7 +148,7 @@ def _column_names(features: Any) -> tuple[str, ...] | None:
     return None
 
 
-def _typed(values: Any) -> Array:
+def _to_typed_array(values: Any) -> Array:
     """Convert to an array, replacing pandas' object dtype by strings or numbers."""
     array = np.asarray(values)
     if array.dtype != object:
@@ -154,8 +169,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
     problem = f"{features_name} is a sparse matrix; convert it with .toarray()"
     check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
     with as_data_error(source, f"{both_names} cannot be converted to numpy arrays", "wrong-type"):
-        features = _typed(features)
-        labels = _typed(labels)
+        features = _to_typed_array(features)
+        labels = _to_typed_array(labels)
 
     _check_feature_values(source, features_name, features)
     _check_label_values(source, labels_name, labels)

@@ -21,6 +21,7 @@ from comlad.errors import ConfigError, listed
 
 # The datasets that ship with scikit-learn.
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
+# The key `data` can select these datasets by name, without a path.
 NAMED = (*PACKAGED, "fashion-mnist")
 
 # Installed by the Debian package dataset-fashion-mnist.
@@ -28,10 +29,15 @@ _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
 def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
-    """Read a data source; raises ConfigError if it is missing or malformed.
+    """Read the samples of a data source.
 
-    `source` is a name in `NAMED`, the path of a file or directory, or FILE.py:FUNCTION. `label` and
-    `owner` name columns of a table.
+    Args:
+        source: A name in `NAMED`, the path of a file or a directory, or FILE.py:FUNCTION.
+        label: The name of the label column, if the source is a table.
+        owner: The name of the column that identifies each sample's owner, if the table has one.
+
+    Raises:
+        ConfigError: The source is missing or malformed.
     """
     problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
     check_data(DEVICE_ID not in source, source, problem)
@@ -101,7 +107,10 @@ def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]
 
 
 def source_files(source: str) -> list[Path]:
-    """The files behind a source: none for a named dataset, the Python file for a function."""
+    """List the files from which a source is read.
+
+    The list is empty for a named dataset. For FILE.py:FUNCTION, it contains the Python file.
+    """
     if source in NAMED:
         return []
     if is_reference(source):
@@ -156,7 +165,7 @@ def _read_packaged(name: str) -> Samples:
         problem = "this dataset requires scikit-learn; run pip install scikit-learn"
         raise data_error(name, problem, "not-installed")
 
-    features, labels, columns = _load(name, Path(package.origin or "").parent)
+    features, labels, columns = _load_sklearn_dataset(name, Path(package.origin or "").parent)
     if name == "digits":
         images = features.reshape(-1, 8, 8) / 16  # the pixel values are 0 to 16
         return Samples.checked(name, images, labels)
@@ -164,9 +173,13 @@ def _read_packaged(name: str) -> Samples:
 
 
 @cache  # a study of many small runs would otherwise spend a third of its time parsing text
-def _load(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
-    """The read-only features and labels of a dataset of scikit-learn, and its column names."""
-    # Importing scikit-learn takes longer than the quickstart's whole training.
+def _load_sklearn_dataset(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
+    """Return the features, labels and column names of a dataset; the arrays are read-only.
+
+    `package` is the directory in which scikit-learn is installed.
+    """
+    # Read the digits file directly, because importing scikit-learn takes longer than the whole
+    # training run of the quickstart.
     digits_file = package / "datasets/data/digits.csv.gz"
     if name == "digits" and digits_file.is_file():
         rows = np.loadtxt(digits_file, delimiter=",")

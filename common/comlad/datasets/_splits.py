@@ -1,6 +1,7 @@
 """Split samples into a held-out set and subsets.
 
-Each `*_split` function returns the subset of every sample, as integers of shape (m,).
+Each `*_split` function takes m samples, and returns an integer array of shape (m,) that contains
+the subset of each sample. Where an argument is called `subsets`, it is the number of subsets.
 """
 
 from collections.abc import Sequence
@@ -16,8 +17,8 @@ from comlad.errors import ConfigError
 
 SplitKind = Literal["label", "dirichlet", "iid", "similarity", "owner"]
 
-_DIRICHLET_DRAWS = 100
-_BINS = 10  # regression targets are binned into this many classes
+_MAX_DIRICHLET_ATTEMPTS = 100
+_REGRESSION_BINS = 10  # regression targets are binned into this many classes
 
 
 def split_samples(
@@ -34,6 +35,9 @@ def split_samples(
     """Hold out samples unless there is a test set, and split the rest into subsets.
 
     `SampleData` documents the keyword arguments.
+
+    Returns:
+        Unscaled data whose training samples are sorted by subset.
 
     Raises:
         ConfigError: A subset would be empty, or the settings do not fit the samples.
@@ -81,7 +85,11 @@ def split_samples(
 
     train = train[np.argsort(subset_of, kind="stable")]
     arrays = {"features": samples.features[train], "labels": labels[train], "sizes": counts}
-    test_features, test_labels = samples.test or (samples.features[test], labels[test])
+    if samples.test:
+        test_features, test_labels = samples.test
+    else:
+        test_features = samples.features[test]
+        test_labels = labels[test]
     return Data(arrays, held_out={"features": test_features, "labels": test_labels})
 
 
@@ -98,7 +106,7 @@ def _sized_split(
     if split == "dirichlet":
         return sized_dirichlet_split(_as_classes(labels), sizes, alpha, rng)
 
-    # The other splits are the two extremes of the similarity split.
+    # The label split and the IID split are the similarity split with a similarity of 0 and 1.
     if split == "label":
         similarity = 0.0
     elif split == "iid":
@@ -107,18 +115,19 @@ def _sized_split(
     subsets = np.arange(len(sizes))
     shuffled = subsets.repeat(random_counts)
     ordered = subsets.repeat(sizes - random_counts)
-    first_labels = labels.reshape(len(labels), -1)[:, 0]  # a sample may have several
+    first_labels = labels.reshape(len(labels), -1)[:, 0]  # a sample may have several labels
     return similarity_split(first_labels, shuffled, ordered)
 
 
 def _as_classes(labels: Array) -> Array:
-    """The labels, or their deciles if they are continuous."""
+    """Return labels that can serve as classes, by replacing continuous labels with their decile."""
     if labels.dtype.kind != "f":
         return labels
-    max_classes = max(_BINS, len(labels) / _BINS)
+    # Floats still count as classes if they have few distinct values.
+    max_classes = max(_REGRESSION_BINS, len(labels) / _REGRESSION_BINS)
     if len(np.unique(labels)) <= max_classes:
         return labels
-    boundaries = np.quantile(labels, np.arange(1, _BINS) / _BINS)
+    boundaries = np.quantile(labels, np.arange(1, _REGRESSION_BINS) / _REGRESSION_BINS)
     return np.searchsorted(boundaries, labels)
 
 
@@ -143,8 +152,23 @@ def label_split(labels: Array, subsets: int) -> Array:
 
 
 def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -> Array:
-    """Divide each class in Dirichlet(alpha) proportions; draw again if a subset is empty."""
-    for _ in range(_DIRICHLET_DRAWS):
+    """Divide each class among the subsets in proportions drawn from a Dirichlet distribution.
+
+    If a subset stays empty, the whole split is drawn again.
+
+    Args:
+        labels: The class of each sample, shape (m,).
+        subsets: The number of subsets.
+        alpha: The concentration of the distribution. Smaller values give more non-IID subsets.
+        rng: The generator of the proportions and of the order of the samples.
+
+    Returns:
+        The subset of each sample, shape (m,).
+
+    Raises:
+        ConfigError: Every attempt left a subset empty.
+    """
+    for _ in range(_MAX_DIRICHLET_ATTEMPTS):
         subset_of = np.empty(len(labels), np.intp)
         for label in np.unique(labels):
             members = rng.permutation(np.flatnonzero(labels == label))
@@ -154,7 +178,7 @@ def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -
             subset_of[members] = boundaries.searchsorted(positions, side="right")
         if np.bincount(subset_of, minlength=subsets).min() > 0:
             return subset_of
-    message = f"alpha = {alpha} left a subset empty in all {_DIRICHLET_DRAWS} attempts"
+    message = f"alpha = {alpha} left a subset empty in all {_MAX_DIRICHLET_ATTEMPTS} attempts"
     raise ConfigError(f"{message}; increase it or use fewer devices", key="alpha")
 
 
@@ -170,11 +194,12 @@ def similarity_split(labels: Array, shuffled: Array, ordered: Array) -> Array:
         ordered: The subsets of the remaining samples, from the lowest label to the highest.
     """
     remaining_labels = labels[len(shuffled) :]
-    ranks = np.argsort(remaining_labels, kind="stable").argsort()
+    ranks = np.argsort(remaining_labels, kind="stable").argsort()  # each sample's sorted position
     return np.concatenate([shuffled, ordered[ranks]])
 
 
 def _even_split(samples: int, subsets: int) -> Array:
+    """Assign consecutive samples to subsets whose sizes differ by at most one."""
     return np.arange(samples) * subsets // max(samples, 1)
 
 
@@ -190,7 +215,7 @@ def sized_dirichlet_split(
     for subset in np.argsort(sizes, kind="stable"):
         unassigned = np.flatnonzero(subset_of < 0)
         preferences = rng.dirichlet(np.full(len(classes), alpha))
-        # Never zero, because the preferred classes may run out.
+        # Keep all odds above zero, because the preferred classes may have too few samples left.
         odds = preferences[class_of[unassigned]] + 1e-12
         members = rng.choice(unassigned, sizes[subset], replace=False, p=odds / odds.sum())
         subset_of[members] = subset
@@ -208,7 +233,7 @@ def _check_sizes(sizes: list[int], subsets: int, samples: int, split: SplitKind)
 
 
 def owner_split(owners: Array | None, subsets: int) -> Array:
-    """Give each owner one subset, in ascending order."""
+    """Give each owner one subset, in ascending order of the owners' names."""
     if owners is None:
         fix = "set owner to a column of the table, or add the array owners to the .npz file"
         message = f'split = "owner" requires the owner of each sample; {fix}'

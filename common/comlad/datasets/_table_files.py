@@ -28,8 +28,8 @@ _BOOLEANS = {"true": 1.0, "false": 0.0}
 _DELIMITERS = {".csv": (",", "commas"), ".tsv": ("\t", "tabs")}
 # The headers of an index column that pandas or R wrote by accident.
 _INDEX_HEADERS = ("", "Unnamed: 0")
-_ENCODE_CATEGORIES = "encode categories as numbers (pandas: get_dummies)"
-_FILL_MISSING = "drop or fill in missing values (pandas: dropna, fillna)"
+_CATEGORIES_HINT = "encode categories as numbers (pandas: get_dummies)"
+_MISSING_VALUES_HINT = "drop or fill in missing values (pandas: dropna, fillna)"
 
 
 def is_table_file(source: str) -> bool:
@@ -39,10 +39,17 @@ def is_table_file(source: str) -> bool:
 def read_table(
     source: str, label: str, owner: str | None, columns: Sequence[str] | None = None
 ) -> Samples:
-    """Read a table with one sample per row; all columns but `label` and `owner` are features.
+    """Read a table with one sample per row.
 
-    For a prediction, `columns` names the features. Other columns are then ignored, and labels are
-    used only if every row has one.
+    Args:
+        source: The path of the file.
+        label: The name of the label column, which contains numbers or class names.
+        owner: The name of the owner column, or None. All remaining columns are features.
+        columns: The features to read for a prediction. Other columns are then ignored, and the
+            labels are used only if every row has one.
+
+    Raises:
+        ConfigError: The file is malformed, a column is missing, or a value is missing or invalid.
     """
     table = _Table(source, label, owner, columns)
     names = table.names
@@ -81,11 +88,12 @@ def read_private_table(source: str, label: str) -> Samples:
     labels = np.array(table.texts[label])
     is_invalid = ~np.isfinite(features)
 
-    # The type of a column is public, and training on empty samples would waste the privacy budget.
+    # A mostly invalid column may cause an error, because the type of a column counts as public.
+    # Training on empty samples would only waste the privacy budget.
     is_mostly_invalid = is_invalid.mean(axis=0) > 0.5
     if is_mostly_invalid.any():
         problem = f"most values of {names_where(names, is_mostly_invalid)} are text or missing"
-        raise data_error(source, f"{problem}; {_ENCODE_CATEGORIES}", "wrong-type")
+        raise data_error(source, f"{problem}; {_CATEGORIES_HINT}", "wrong-type")
 
     features[is_invalid] = 0
     is_empty = is_invalid.any(axis=1) | np.isin(labels, list(MISSING_VALUES))
@@ -169,7 +177,8 @@ class _Table:
                 raise data_error(self.source, problem, "unreadable")
 
             try:
-                # The fast path. Break underscores, or float() would read the range 70_80 as 7080.
+                # Try plain numbers first, which is fast. Underscores are replaced, because float()
+                # would read the range 70_80 as 7080.
                 features.extend([float(row[i].replace("_", "?")) for i in positions])
             except ValueError:
                 features.extend([self._parse(row[i], place, header[i]) for i in positions])
@@ -179,7 +188,10 @@ class _Table:
         return np.frombuffer(features).reshape(len(self._lines), len(self.names))
 
     def _read_parquet(self) -> Array:
-        """Read one column at a time; all but numeric and boolean ones are parsed as in a .csv."""
+        """Read a Parquet file one column at a time; return the features, and fill `texts`.
+
+        Numeric and boolean columns are copied directly. Other columns are parsed as text.
+        """
         require_packages(f"reading {self.source}", "pyarrow", key="data")
         from pyarrow import parquet, types
 
@@ -197,7 +209,7 @@ class _Table:
                 column = file.read([name], use_threads=False)[name]
                 is_numeric = any(has_type(column.type) for has_type in type_tests)
                 if is_numeric and rows > 0 and column.null_count == 0:
-                    # Not to_numpy(), which imports pandas.
+                    # Read the raw buffer, because `to_numpy()` would import pandas.
                     values = column.cast("float64", safe=False).combine_chunks()
                     _validity, data = values.buffers()
                     features[:, j] = np.frombuffer(data, count=rows)
@@ -247,11 +259,11 @@ class _Table:
             return np.nan
         if word in MISSING_VALUES:
             raise self.missing_error(place, column)
-        problem = f"{place} has the text {text!r} in column {column!r}; {_ENCODE_CATEGORIES}"
+        problem = f"{place} has the text {text!r} in column {column!r}; {_CATEGORIES_HINT}"
         raise data_error(self.source, problem, "wrong-type")
 
     def missing_error(self, place: str, column: str) -> ConfigError:
-        problem = f"{place} has no value in column {column!r}; {_FILL_MISSING}"
+        problem = f"{place} has no value in column {column!r}; {_MISSING_VALUES_HINT}"
         return data_error(self.source, problem, "missing")
 
     def _multiline_error(self, place: str, column: str) -> ConfigError:
@@ -265,7 +277,10 @@ def _as_text(column: Any) -> list[str]:
 
 
 def _parse_labels(texts: list[str]) -> Array:
-    """Convert to numbers, so that 10 sorts after 9, unless float64 would merge large integers."""
+    """Convert labels to numbers if possible, so that 10 sorts after 9.
+
+    They stay text if any label is not a number, or is too large for float64 to represent exactly.
+    """
     distinct = set(texts)
     are_exact_numbers = all(
         is_number(text) and abs(float(text)) < MAX_EXACT_INTEGER for text in distinct

@@ -4,8 +4,9 @@
 Padding is always on the right, so that it does not shift token positions.
 
 A JSON record has one of the forms in `_FORMS`. Chats and instructions are rendered with the
-tokenizer's chat template, and only the assistant's turns are predicted. As in TRL, a prompt and its
-completion are joined without a template, and only the completion is predicted.
+tokenizer's chat template, and only the assistant's turns are predicted. A prompt and its completion
+are joined without a template, as in Hugging Face's TRL library, and only the completion is
+predicted.
 """
 
 import json
@@ -25,14 +26,14 @@ from comlad.datasets._sources import call_function
 from comlad.datasets._table_files import is_table_file
 from comlad.errors import listed
 
-# The token id where `attention_mask` is 0.
+# This token id marks padding, which is any position at which `attention_mask` is 0.
 PADDING = -1
 # The label that transformers excludes from the loss.
 IGNORED = -100
 
-_NAMES = ("input_ids", "attention_mask", "labels")
+_ARRAY_NAMES = ("input_ids", "attention_mask", "labels")
 # The number of characters to tokenize at once; a tokenizer needs far more memory than its input.
-_PIECE = 2**20
+_PIECE_CHARACTERS = 2**20
 _NOT_SPACE = re.compile(r"\S")
 _warn_once = lru_cache(16)(logging.getLogger(__name__).warning)
 
@@ -62,9 +63,16 @@ _PLAIN_TEMPLATE = (
 
 
 def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> Samples:
-    """Read sequences of `length` tokens, and drop those without a label after the first token.
+    """Read token sequences, and drop those that have no label after their first token.
 
-    `LanguageModel` lists the forms of `source`. `load_tokenizer` returns a transformers tokenizer.
+    Args:
+        source: A text file, a JSON file, an .npz file or FILE.py:FUNCTION. `LanguageModel`
+            describes their contents.
+        length: The number of tokens to which every sequence is cut or padded.
+        load_tokenizer: Returns a transformers tokenizer. It is called only for text and JSON.
+
+    Raises:
+        ConfigError: The source is malformed, a record is too long, or no sequence remains.
     """
     if is_reference(source) or source.endswith(".npz"):
         ids, labels = _from_dictionary(source, length)
@@ -93,7 +101,7 @@ def _read_text(source: str) -> list[str]:
     pieces = []
     problem = "cannot be read as UTF-8 text"
     with as_data_error(source, problem), open(source, encoding="utf-8-sig") as file:
-        while lines := file.readlines(_PIECE):
+        while lines := file.readlines(_PIECE_CHARACTERS):
             pieces.append("".join(lines))
     check_data(bool(pieces), source, "the file is empty", "missing")
     return pieces
@@ -104,13 +112,14 @@ def _from_text(pieces: list[str], length: int, tokenizer: Any) -> tuple[Array, A
     tokenize = partial(tokenizer, add_special_tokens=False, verbose=False)
     tokens = [np.array(tokenize(text)["input_ids"], np.int64) for text in pieces]
     tokens.append(np.array(suffix, np.int64))
-    return _cut(np.concatenate(tokens), prefix, length)
+    return _cut_into_sequences(np.concatenate(tokens), prefix, length)
 
 
-def _cut(tokens: Array, prefix: Sequence[int], length: int) -> tuple[Array, Array]:
+def _cut_into_sequences(tokens: Array, prefix: Sequence[int], length: int) -> tuple[Array, Array]:
     """Cut a text into sequences that each begin with `prefix`; return their ids and labels."""
     width = max(length - len(prefix), 1)
-    padding = np.full(-len(tokens) % width, PADDING)  # fills the last row
+    missing_in_last_row = -len(tokens) % width
+    padding = np.full(missing_in_last_row, PADDING)
     rows = np.append(tokens, padding).reshape(-1, width)
     prefixes = np.tile(np.array(prefix, np.int64), (len(rows), 1))
     ids = np.hstack([prefixes, rows])
@@ -125,7 +134,7 @@ def _from_records(source: str, length: int, tokenizer: Any) -> tuple[Array, Arra
     for number, record in enumerate(_read_records(source), start=1):
         tokens, is_target = _encode_record(f"{source}, record {number}", record, tokenizer)
         if is_target is None:
-            ids, labels = _cut(tokens, prefix, length)
+            ids, labels = _cut_into_sequences(tokens, prefix, length)
         else:
             longest = max(longest, len(tokens))
             if longest > length:
@@ -167,18 +176,20 @@ def _checked_arrays(source: str) -> tuple[Array, Array, Array]:
             arrays = {name: np.asarray(values) for name, values in result.items()}
         names = list(arrays)
     else:
-        names, arrays = read_arrays(source, _NAMES)
+        names, arrays = read_arrays(source, _ARRAY_NAMES)
 
-    problem = f"expected input_ids and optionally {listed(_NAMES[1:])}, but found {listed(names)}"
-    has_valid_names = "input_ids" in names and set(names) <= set(_NAMES)
+    problem = (
+        f"expected input_ids and optionally {listed(_ARRAY_NAMES[1:])}, but found {listed(names)}"
+    )
+    has_valid_names = "input_ids" in names and set(names) <= set(_ARRAY_NAMES)
     check_data(has_valid_names, source, problem, "unknown-name")
 
     ids = arrays["input_ids"]
     for name, array in arrays.items():
-        valid = array.dtype.kind in "biu" and array.ndim == 2 and array.shape == ids.shape
+        is_valid = array.dtype.kind in "biu" and array.ndim == 2 and array.shape == ids.shape
         expected = "all arrays must be integers of the same shape, (sequences, tokens)"
         problem = f"{name} is {array.dtype} {array.shape}; {expected}"
-        check_data(valid and array.size > 0, source, problem, "wrong-type")
+        check_data(is_valid and array.size > 0, source, problem, "wrong-type")
 
     mask = arrays.get("attention_mask", np.ones_like(ids))
     check_data(bool(np.isin(mask, (0, 1)).all()), source, "attention_mask must be 0 or 1")
@@ -209,7 +220,11 @@ def _read_records(source: str) -> list[Any]:
 
 
 def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Array | None]:
-    """Return a record's token ids and a mask of the tokens to predict; None for a plain text."""
+    """Return the token ids of a record, and a boolean mask of the tokens to predict.
+
+    The mask is None for a plain text, in which all tokens are predicted. `place` locates the record
+    in error messages.
+    """
     keys = list(record) if isinstance(record, dict) else []
     matching_forms = [form for form in _FORMS if set(form.required) <= set(keys)]
     if not matching_forms:
@@ -236,7 +251,9 @@ def _special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
     encoded = tokenizer("a", return_special_tokens_mask=True)
     ids = encoded["input_ids"]
     ordinary = np.flatnonzero(np.equal(encoded["special_tokens_mask"], 0))
-    return ids[: ordinary[0]], ids[ordinary[-1] + 1 :]
+    prefix = ids[: ordinary[0]]
+    suffix = ids[ordinary[-1] + 1 :]
+    return prefix, suffix
 
 
 def _tokenize_record(
@@ -263,8 +280,10 @@ def _tokenize_record(
         return ids, None
 
     prefix_offsets = [(0, 0)] * len(prefix)
+    # Each token covers the characters from `starts` up to `stops`. It is predicted if that range
+    # overlaps a target span.
     starts, stops = np.array(prefix_offsets + encoded["offset_mapping"]).T
-    # A token of only spaces can have an empty range, at its end.
+    # A token of only spaces can have an empty range, so give every token at least one character.
     starts = np.minimum(starts, stops - 1)
     overlaps = [(starts < end) & (stops > begin) for begin, end in target_spans]
     return ids, np.any(overlaps, axis=0)
@@ -289,13 +308,16 @@ def _messages(form: str, record: dict[str, Any]) -> tuple[list[Any], int]:
 def _render_chat(
     messages: list[Any], tokenizer: Any, *, first_target: int, tools: Any
 ) -> tuple[str, list[tuple[int, int]]]:
-    """Return a chat's text, and the character ranges of its replies from `first_target` on."""
+    """Render a chat as text, and return it with the character range of each reply to predict.
+
+    These replies are the assistant's messages whose index is at least `first_target`.
+    """
     options = {"tools": tools, "tokenize": False}
     if not tokenizer.chat_template:
         _warn_once("the tokenizer has no chat template, so each turn becomes 'ROLE:\\nCONTENT\\n'")
         options["chat_template"] = _PLAIN_TEMPLATE
 
-    first_target = max(first_target, 1)  # the first message has no prompt
+    first_target = max(first_target, 1)  # message 0 is never predicted, because it has no prompt
     replies = [
         i
         for i, message in enumerate(messages)
@@ -313,8 +335,8 @@ def _render_chat(
         if text.startswith(with_reply) and with_reply.startswith(prompt):
             spans.append((len(prompt), len(with_reply)))
         else:
-            # Some templates render the last turn differently, so search for the reply. One more
-            # character extends the range into the end token.
+            # Some templates render the last turn differently, so search for the reply's text. The
+            # range has one extra character, so that the end-of-turn token is predicted too.
             reply = messages[i]["content"].strip()
             shared_length = len(commonprefix([prompt, text]))  # noqa: RUF071 (these are not paths)
             begin = text.index(reply, shared_length)

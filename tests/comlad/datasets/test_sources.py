@@ -277,7 +277,7 @@ def test_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch, dat
 
 
 def test_digits_equal_those_of_scikit_learn_even_if_its_file_has_moved(tmp_path: Path) -> None:
-    features, labels, _ = _sources._load("digits", tmp_path)
+    features, labels, _ = _sources._load_sklearn_dataset("digits", tmp_path)
 
     samples = read_samples("digits")
 

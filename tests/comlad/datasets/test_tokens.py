@@ -45,7 +45,7 @@ def test_starts_every_sequence_with_bos_and_ends_only_the_text_with_eos(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.txt").write_text("ab\ncd\ne")
-    monkeypatch.setattr("comlad.datasets._tokens._PIECE", 1)
+    monkeypatch.setattr("comlad.datasets._tokens._PIECE_CHARACTERS", 1)
 
     sequences = letters(tmp_path / "a.txt", 4, "^ $A ~")
 
