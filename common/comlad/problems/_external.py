@@ -41,7 +41,10 @@ class External:
         return replace(self, initial=str(directory / self.initial))
 
     def load(self, subsets: int, seed: int) -> Data:
-        """The only data that devices receive is the `Layout` of the model."""
+        """Read the initial file, and return its `Layout` as JSON bytes in the array "layout".
+
+        This is the only data that the devices receive.
+        """
         hint = 'write the file with comlad.save_initial(model, "initial.safetensors")'
         require(bool(self.initial), "initial", self.initial, "must be set", hint, code="missing")
         with error_context("initial:"):
@@ -64,7 +67,10 @@ class External:
 
 @dataclass(frozen=True, eq=False)
 class ExternalObjective(Objective):
-    """A model whose loss and data only the devices' scripts know."""
+    """The objective of `External`, whose loss and data only the devices' scripts know.
+
+    It provides the initial model and the server's evaluation, but cannot compute gradients.
+    """
 
     problem: External
     layout: Layout

@@ -12,20 +12,30 @@ from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import SampleObjective, check_shapes
 
-# The number of columns to multiply at once.
-_BLOCK = 8192
-# The number of rows to convert at once, which avoids a float64 copy of the whole matrix.
-_ROWS = 4096
+# `row_products` multiplies this many columns at once, so that they fit in the CPU cache.
+_BLOCK_COLUMNS = 8192
+# `_ByteFeatures` converts this many rows at once, which avoids a float64 copy of the whole matrix.
+_BLOCK_ROWS = 4096
 # A safety margin that exceeds the underflow error of a sum of squares.
-_UNDERFLOW = 1e-150
+_UNDERFLOW_MARGIN = 1e-150
 
 
 class LinearModelObjective(SampleObjective):
-    """f_k(x) = s_k Σ_{D_k} l(<x, z>, y) + λ r(x), for samples with features z and labels y.
+    """The base class of objectives that apply a loss l to the product of the model and a sample.
+
+        f_k(x) = s_k Σ_{D_k} l(<x, z>, y) + λ r(x)
+
+    Here z is the feature vector of a sample, y is its label, and s_k is the factor of subset k. The
+    regularizer r is ‖x‖²/2 unless a subclass overrides it. With P features and K outputs, x is a
+    flattened (P, K) matrix.
 
     A sample's gradient is l'(<x, z>, y) z, so a subclass only supplies the derivative l' and the
-    mean loss. With K outputs, x is a flattened (P, K) matrix. The regularizer r is ‖x‖²/2 unless
-    it is overridden, and λ is `regularization`.
+    mean loss.
+
+    Args:
+        data: The samples, with a feature matrix of shape (m, P).
+        regularization: λ, the weight of the regularizer.
+        bias: If True, a constant feature of 1 is appended to every sample.
     """
 
     def __init__(self, data: Data, regularization: float = 0, bias: bool = False) -> None:
@@ -35,11 +45,20 @@ class LinearModelObjective(SampleObjective):
         self.labels = self.labels.astype(np.float64)
         self._regularization = regularization
         self._bias = bias
-        self._shape: tuple[int, ...] = self.features.shape[1:]  # of the model
+        # The model has the shape (P,). A subclass with K outputs changes this to (P, K).
+        self._model_shape: tuple[int, ...] = self.features.shape[1:]
 
     @abstractmethod
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
-        """Compute l' for the samples `members` from their <x, z>; may overwrite `products`."""
+        """Differentiate the loss of each of b samples with respect to its product <x, z>.
+
+        Args:
+            products: The products, shape (b,), or (b, K) for K outputs. They may be overwritten.
+            members: The rows of these samples in the training data, which select their labels.
+
+        Returns:
+            The derivatives, in the same shape as `products`.
+        """
 
     @abstractmethod
     def _mean_loss(self, products: Floats, labels: Vector) -> float:
@@ -47,17 +66,18 @@ class LinearModelObjective(SampleObjective):
 
     @property
     def dimension(self) -> int:
-        return prod(self._shape)
+        return prod(self._model_shape)
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
         result = np.empty((len(subsets), len(model)))
-        weights = model.reshape(self._shape)
-        # One product per subset: the rounding of a joint product could depend on their number.
+        weights = model.reshape(self._model_shape)
+        # Multiply each subset separately. In one joint product, the rounding could depend on the
+        # number of subsets.
         for row, subset in zip(result, subsets, strict=True):
             members = self._members(subset)
             features = self.features[members]
             derivatives = self.derivatives(features @ weights, members)
-            np.matmul(features.T, derivatives, out=row.reshape(self._shape))
+            np.matmul(features.T, derivatives, out=row.reshape(self._model_shape))
         result *= self.scales[subsets, None]
         return self._regularized(result, model)
 
@@ -67,7 +87,8 @@ class LinearModelObjective(SampleObjective):
         if len(samples) == 0:
             return np.empty((0, len(model)))
 
-        counts = np.fromiter(map(len, samples), np.intp, count=len(samples))
+        counts = np.fromiter(map(len, samples), np.intp, count=len(samples))  # the batch sizes
+        # The ratio of subset size to batch size makes each minibatch gradient unbiased.
         scales = self.scales[subsets] * self.sizes[subsets] / counts
         members = np.concatenate(samples)
         members += np.repeat(self._starts[subsets], counts)
@@ -84,10 +105,10 @@ class LinearModelObjective(SampleObjective):
         for row, subset in zip(result, subsets.tolist(), strict=True):
             members = self._members(subset)
             features = self.features[members]
-            if subset not in self._cache:  # saves up to a third of the time
+            if subset not in self._cache:  # caching the norms saves up to a third of the time
                 self._cache[subset] = _squared_norms(features)
 
-            derivatives = self.derivatives(features @ model.reshape(self._shape), members)
+            derivatives = self.derivatives(features @ model.reshape(self._model_shape), members)
             if derivatives.ndim == 1:
                 derivatives = derivatives[:, None]
             row[:] = clipped_sum(features, derivatives, clips[members], squares=self._cache[subset])
@@ -97,7 +118,7 @@ class LinearModelObjective(SampleObjective):
         penalty = 0.0
         if self._regularization:
             penalty = self._regularization * self.regularizer(model)
-        products = self.features @ model.reshape(self._shape)
+        products = self.features @ model.reshape(self._model_shape)
         return self._mean_loss(products, self.labels) + penalty
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
@@ -107,21 +128,22 @@ class LinearModelObjective(SampleObjective):
 
         outputs = self.outputs(model, self.held_out["features"])
         labels = self.held_out["labels"]
-        has_one_product = len(self._shape) == 1
+        has_one_product = len(self._model_shape) == 1
+        # With one product per sample, `outputs` has that product in its last column.
         products = outputs[:, -1] if has_one_product else outputs
         metrics[HELD_OUT_LOSS] = self._mean_loss(products, labels)
         return metrics | scores(outputs, labels, self.encoding)
 
     def outputs(self, model: Floats, features: Vector) -> Floats:
         """The products <x, z>, shape (m, K) or (m, 1)."""
-        products = float_features(features, self._bias) @ model.reshape(self._shape)
+        products = float_features(features, self._bias) @ model.reshape(self._model_shape)
         return products.reshape(len(features), -1)
 
     def with_flipped_labels(self) -> Self:
         return self._with_labels(-self.labels)
 
     def regularizer(self, model: Floats) -> float:
-        """r(x), without the factor λ."""
+        """Return the regularizer r(x), without its weight λ."""
         return float(model @ model) / 2
 
     def regularizer_gradient(self, model: Floats) -> Floats:
@@ -148,10 +170,10 @@ class LeastSquaresObjective(LinearModelObjective):
 def row_products(rows: Floats, model: Floats) -> Floats:
     """The dot product of each row with the model, bitwise independent of the other rows."""
     # With @ or einsum, rounding would depend on the number of rows: BLAS processes rows in groups,
-    # and einsum splits long rows differently if there are several. A block fits in the cache.
-    result: Floats = np.add.reduce(rows[:, :_BLOCK] * model[:_BLOCK], axis=1)
-    for start in range(_BLOCK, len(model), _BLOCK):
-        block = slice(start, start + _BLOCK)
+    # and einsum splits long rows differently if there are several.
+    result: Floats = np.add.reduce(rows[:, :_BLOCK_COLUMNS] * model[:_BLOCK_COLUMNS], axis=1)
+    for start in range(_BLOCK_COLUMNS, len(model), _BLOCK_COLUMNS):
+        block = slice(start, start + _BLOCK_COLUMNS)
         result += np.add.reduce(rows[:, block] * model[block], axis=1)
     return result
 
@@ -161,23 +183,28 @@ def _group_sums(rows: Floats, counts: Indices) -> Floats:
     # Add the rows one by one: numpy's sum and reduceat choose their order by the array's shape.
     longest = int(counts.max())
     result: Floats
-    if longest == counts.min():  # makes minibatch gradients about a quarter faster
+    if longest == counts.min():  # this special case makes minibatch gradients a quarter faster
         groups = rows.reshape(len(counts), longest, -1)
+        # Groups of one row are already their own sums, so they need no copy.
         result = groups[:, 0].copy() if longest > 1 else rows
         for i in range(1, longest):
             result += groups[:, i]
         return result
 
-    firsts: Indices = np.cumsum(counts) - counts
-    result = rows[firsts]
+    group_starts: Indices = np.cumsum(counts) - counts
+    result = rows[group_starts]
     for i in range(1, longest):
         unfinished = np.flatnonzero(counts > i)
-        result[unfinished] += rows[firsts[unfinished] + i]
+        result[unfinished] += rows[group_starts[unfinished] + i]
     return result
 
 
 def float_features(features: Vector, bias: bool = False) -> "Floats | _ByteFeatures":
-    """View an (m, P) matrix as float64, with uint8 divided by 255; `bias` adds a column of 1s."""
+    """Convert an (m, P) feature matrix to float64; `bias` appends a column of ones.
+
+    A uint8 matrix is divided by 255. To save memory, it is wrapped in a lazy matrix that converts
+    rows only when they are accessed.
+    """
     if features.dtype == np.uint8:
         return _ByteFeatures(features, bias)
     if bias:
@@ -204,23 +231,26 @@ class _ByteFeatures:
         self._features[rows] = np.rint(255 * values[:, :width])
 
     def __matmul__(self, other: Floats) -> Floats:
-        starts = range(0, len(self._features), _ROWS)
-        return np.concatenate([self[start : start + _ROWS] @ other for start in starts])
+        starts = range(0, len(self._features), _BLOCK_ROWS)
+        return np.concatenate([self[start : start + _BLOCK_ROWS] @ other for start in starts])
 
 
 def _squared_norms(rows: Floats) -> Floats:
     """An upper bound on each row's squared Euclidean norm, up to rounding."""
-    return np.asarray(np.einsum("ij,ij->i", rows, rows) + _UNDERFLOW)
+    return np.asarray(np.einsum("ij,ij->i", rows, rows) + _UNDERFLOW_MARGIN)
 
 
 def clipped_sum(
     features: Floats, derivatives: Floats, clips: Floats, squares: Floats | None = None
 ) -> Floats:
-    """Clip each sample's gradient z_j d_jᵀ, and return the flattened sum, shape (P K,).
+    """Clip the gradient of each of m samples, and return the flattened sum, shape (P K,).
 
-    A gradient whose squared norm is not finite counts as 0. The server chooses the model and the
-    scales, so the bound on the norm holds even if squares overflow or underflow. To clip arbitrary
-    gradients, pass them as `features`, with ones of shape (m, 1) as `derivatives`.
+    The gradient of sample j is the outer product of its P features z_j and its K derivatives d_j.
+    To clip arbitrary gradients, pass them as `features`, with ones of shape (m, 1) as
+    `derivatives`.
+
+    A malicious server can choose a model and scales that make squares overflow or underflow. The
+    clipping bound holds even then, and a gradient whose squared norm is not finite counts as 0.
 
     Args:
         features: The samples z_j, shape (m, P).
@@ -234,10 +264,12 @@ def clipped_sum(
     factors = np.minimum(clips / norms, 1)
     weighted = derivatives * factors[:, None]
 
-    # Avoid copying the features: a server could make one sample overflow and detect the delay.
+    # Zero the derivatives of overflowing samples instead of copying the features without them. A
+    # server could otherwise make one sample overflow, and detect the delay of the copy.
     overflows = ~np.isfinite(norms)
     weighted[overflows] = 0
     if not np.isfinite(features[overflows]).all():
-        # Unreachable with a privacy ledger; see `device_arrays`.
+        # This cannot leak private data: with a privacy ledger, `device_arrays` has already replaced
+        # all features that are not finite.
         features = np.where(overflows[:, None], 0, features)
     return (features.T @ weighted).ravel()

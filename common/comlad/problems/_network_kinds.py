@@ -15,13 +15,15 @@ from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective
 
-_Side = Annotated[int, lambda pixels: 1 <= pixels <= 4096, "must be from 1 to 4096 pixels"]
-_Name = Annotated[
+_SideLength = Annotated[int, lambda pixels: 1 <= pixels <= 4096, "must be from 1 to 4096 pixels"]
+_HubNameOrDirectory = Annotated[
     str, lambda name: not is_reference(name), "must be a name on the Hub or a directory"
 ]
-_Length = Annotated[int, lambda tokens: 2 <= tokens <= 2**17, "must be from 2 to 2^17 tokens"]
+_SequenceLength = Annotated[
+    int, lambda tokens: 2 <= tokens <= 2**17, "must be from 2 to 2^17 tokens"
+]
 
-# The maximum length of the placeholder sequence of a process that has no data.
+# A process that has no data builds the model on a placeholder sequence of at most this many tokens.
 _BLANK_LENGTH = 8
 
 
@@ -29,9 +31,9 @@ _BLANK_LENGTH = 8
 class Torch(NeuralNetwork):
     """A PyTorch neural network.
 
-    With the default `weights`, f_k(x) is the mean loss of subset k. The reported loss is the mean
-    over all training samples. x contains the trainable parameters in `named_parameters()` order,
-    and x_0 is the module's own initialization.
+    With the default subset weighting `weights = "equal"`, f_k(x) is the mean loss of subset k. The
+    reported loss is the mean over all training samples. The model x contains the trainable
+    parameters in `named_parameters()` order, and starts from the module's own initialization.
 
     The module receives float32 batches, or bfloat16 if its parameters are bfloat16. Images have the
     shape (B, channels, height, width), and uint8 pixels are scaled to [0, 1]. Float samples are not
@@ -93,7 +95,7 @@ class Vision(Pretrained):
     """
 
     model: str = "facebook/dinov2-small"
-    image_size: _Side | None = None
+    image_size: _SideLength | None = None
     batch_norm: Literal["train", "frozen"] | None = None
 
     @property
@@ -144,13 +146,14 @@ class LanguageModel(Pretrained):
 
     data: str = "devices"
     model: str = "HuggingFaceTB/SmolLM2-135M"
-    tokenizer: _Name | None = None
-    length: _Length = 128
+    tokenizer: _HubNameOrDirectory | None = None
+    length: _SequenceLength = 128
 
-    # `data` must be sent, otherwise devices would use its default. `announced` hides the path.
+    # Unlike in other problems, `data` is sent to the devices. Otherwise they would assume its
+    # default, "devices", and expect their own data. `announced` removes the path from it.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = ("split_among", "sizes", "held_out", "data_seed")
     DEVICE_KEYS: ClassVar[tuple[str, ...]] = ()
-    # The inherited keys that do not apply to text.
+    # These inherited keys do not apply to text, so they are fixed or derived from other keys.
     alpha: ClassVar[float] = 0.5
     similarity: ClassVar[float] = 0.5
     classes: ClassVar[None] = None
@@ -159,6 +162,7 @@ class LanguageModel(Pretrained):
     split: ClassVar[Any] = property(lambda self: "owner" if DEVICE_ID in self.data else None)
 
     def announced(self) -> Self:
+        """Return the settings that the server sends to devices, without its local paths."""
         data = self.data if is_on_devices(self) else ""  # hide the server's path
         return replace(Pretrained.announced(self), data=data)
 
@@ -166,6 +170,7 @@ class LanguageModel(Pretrained):
         return read_tokens(source, self.length, self._tokenizer)
 
     def read(self, subsets: int) -> Samples:
+        """Read `data`. If its name contains {device}, read a separate source for each subset."""
         if DEVICE_ID not in self.data:
             return self.read_source(self.data)
 

@@ -12,6 +12,7 @@ from comlad.datasets import Arrays, SampleData
 from comlad.errors import ConfigError, ErrorCode
 from comlad.problems._scores import HELD_OUT_LOSS
 
+# Neural networks need these optional modules, which are not installed with comlad by default.
 EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")
 
 
@@ -50,7 +51,15 @@ class NeuralNetwork(SampleData):
         return converted
 
     def custom_metrics(self, outputs: Any, labels: Any) -> dict[str, float]:
-        """Evaluate `metric` on the held-out set; a single number is named after the function."""
+        """Call the user's `metric` function on the outputs and labels of the held-out samples.
+
+        Returns:
+            The metrics by name, or nothing if `metric` is not set. If the function returns a single
+            number, that metric gets the name of the function.
+
+        Raises:
+            ConfigError: The function fails, or its result is not numeric or has a reserved name.
+        """
         metric = self.metric
         if metric is None:
             return {}
@@ -77,7 +86,10 @@ def setting_error(
 
 @contextmanager
 def blaming(key: str, value: object, problem: str, code: ErrorCode = "failed") -> Iterator[None]:
-    """Turn any exception into a `setting_error` that quotes the first line of its message."""
+    """Report any exception in the block as a ConfigError about the setting `key`.
+
+    The message has the form of `setting_error`, and ends with the first line of the exception.
+    """
     try:
         yield
     except Exception as error:

@@ -34,12 +34,18 @@ _TOKENIZER_FILES = (
     "vocab.txt",
     "*.model",  # SentencePiece
 )
-_INDEX = "model.safetensors.index.json"
-_MODEL_FILES = ("generation_config.json", "model*.safetensors", "preprocessor_config.json", _INDEX)
-# The file patterns for each key of [problem] that names a directory.
-_FILES = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_FILES}
+_SHARD_INDEX = "model.safetensors.index.json"
+_MODEL_FILES = (
+    "generation_config.json",
+    "model*.safetensors",
+    "preprocessor_config.json",
+    _SHARD_INDEX,
+)
+# Maps each key of [problem] that names a directory to the files that are downloaded and hashed.
+_FILE_PATTERNS = {"model": (*_TOKENIZER_FILES, *_MODEL_FILES), "tokenizer": _TOKENIZER_FILES}
 
-# Keys of config.json that refer to kernels on the Hub, which are code, or to other weight files.
+# This matches the keys of config.json that would make transformers load unchecked files: kernels
+# from the Hub, which are code, or weights from a different path.
 _EXTERNAL_REFERENCE = re.compile(
     r'"('
     r'\w*_implementation\w*(?=": (?:\{|"[^"]*/))'  # if its value is a table or contains a slash
@@ -53,6 +59,8 @@ _Layers = Annotated[tuple[str, ...], lambda names: len(names) > 0, "must name at
 @dataclass(frozen=True, slots=True)
 class Lora(Validated):
     """Low-rank adapters (Hu et al., ICLR 2022): a frozen weight W acts as W + (α / r) B A.
+
+    Only the matrices B and A are trained. B has r columns, and A has r rows.
 
     Args:
         rank: r, the rank of the adapters.
@@ -91,7 +99,7 @@ class Pretrained(NeuralNetwork):
     dtype: Literal["float32", "bfloat16"] | None = None
     dropout: bool = False
 
-    # The inherited keys that apply only to tables.
+    # These inherited keys apply only to tables, so they are fixed.
     label: ClassVar[str] = "label"
     standardize: ClassVar[bool] = False
     owner: ClassVar[None] = None
@@ -113,7 +121,7 @@ class Pretrained(NeuralNetwork):
     @property
     def directories(self) -> list[Path]:
         """The local model and tokenizer directories, which devices need copies of."""
-        return [Path(name) for name in self._names.values() if _is_directory(name)]
+        return [Path(name) for name in self._source_names.values() if _is_directory(name)]
 
     def resolve_paths(self, directory: PurePath) -> Self:
         problem = NeuralNetwork.resolve_paths(self, directory)
@@ -122,7 +130,10 @@ class Pretrained(NeuralNetwork):
         )
 
     def pinned(self) -> Self:
-        """Pin the problem to the commit and the digest of this host's files."""
+        """Return a copy whose `revision` and `sha256` identify this host's model files.
+
+        The files are downloaded if necessary, and directories become absolute paths.
+        """
         problem = self._with_directories(lambda name: str(Path(name).resolve()))
         files = problem.files()
         if not files:
@@ -135,21 +146,31 @@ class Pretrained(NeuralNetwork):
         return self._with_directories(lambda name: f"./{PurePath(name).name}")
 
     def on_device(self, code: Sequence[Path]) -> Self:
-        """Map the announced directories to this device's copies, which must be under --code."""
-        # Without a digest, a server could obtain gradients of a private model that it lacks.
-        if self.sha256 is None and self._names:
+        """Replace the directories that the server announced with this device's copies.
+
+        Args:
+            code: The --code directories, one of which must contain each announced directory.
+
+        Raises:
+            ConfigError: A directory is not found, or the server did not send `sha256`.
+        """
+        # The digest proves that the server has the same files. Without it, a server could name a
+        # private model on this device, and obtain its gradients.
+        if self.sha256 is None and self._source_names:
             message = f"the server did not send the sha256 of the model {self.model!r}"
             raise ConfigError(message, key="sha256", code="missing")
         return self._with_directories(lambda name: _find_directory(name, code))
 
     def files(self) -> dict[str, Path]:
-        """The local directories of `model` and `tokenizer`, downloaded if necessary.
+        """Map "model" and "tokenizer" to their local directories, downloading them if necessary.
+
+        A key is absent if its setting is unset or references a function.
 
         Raises:
             ConfigError: A directory is missing, a download fails, or `sha256` does not match.
         """
         files = {}
-        for key, name in self._names.items():
+        for key, name in self._source_names.items():
             if _is_directory(name):
                 require(isdir(name), key, name, "must be an existing directory", code="unreadable")
                 files[key] = Path(name)
@@ -166,10 +187,10 @@ class Pretrained(NeuralNetwork):
         return files
 
     @property
-    def _names(self) -> dict[str, str]:
-        """The values of `model` and `tokenizer` that are directories or names on the Hub."""
+    def _source_names(self) -> dict[str, str]:
+        """Map "model" and "tokenizer" to their values, omitting unset keys and functions."""
         names = {}
-        for key in _FILES:
+        for key in _FILE_PATTERNS:
             name = getattr(self, key, None)
             if name is not None and not is_reference(name):
                 names[key] = name
@@ -180,12 +201,13 @@ class Pretrained(NeuralNetwork):
         return not is_reference(self.model) and not _is_directory(self.model)
 
     def _with_directories(self, move: Callable[[str], str], base: PurePath | None = None) -> Self:
-        """Apply `move` to the paths of the model and tokenizer directories.
+        """Return a copy in which each model or tokenizer directory is replaced by `move(path)`.
 
-        A name that looks like one on the Hub also counts as a directory if it exists in `base`.
+        A name such as "org/model" normally refers to the Hub. It counts as a directory instead if
+        `base` contains a directory with that name.
         """
         moved: dict[str, Any] = {}
-        for key, name in self._names.items():
+        for key, name in self._source_names.items():
             if _is_directory(name) or (base is not None and isdir(base / name)):
                 moved[key] = move(name)
         return replace(self, **moved)
@@ -221,11 +243,13 @@ def check_model_files(name: str, directory: Path) -> None:
 
     try:
         config = json.loads((directory / "config.json").read_bytes())
-        if (directory / _INDEX).exists():
-            index = json.loads((directory / _INDEX).read_bytes())
+        if (directory / _SHARD_INDEX).exists():
+            index = json.loads((directory / _SHARD_INDEX).read_bytes())
             shards = set(index["weight_map"].values())
             if not shards <= weights:
-                raise setting_error("model", name, f"lacks files that {_INDEX} lists", "missing")
+                raise setting_error(
+                    "model", name, f"lacks files that {_SHARD_INDEX} lists", "missing"
+                )
     except (AttributeError, KeyError, OSError, TypeError, ValueError) as error:
         problem = f"is not in the format of save_pretrained ({error})"
         raise setting_error("model", name, problem, "unreadable") from error
@@ -241,7 +265,7 @@ def _files_digest(directories: Mapping[str, Path]) -> str:
     digest = sha256()
     for key, directory in directories.items():
         paths: set[Path] = set()
-        for pattern in _FILES[key]:
+        for pattern in _FILE_PATTERNS[key]:
             paths.update(directory.glob(pattern))
 
         for path in sorted(paths):
@@ -271,7 +295,7 @@ def _downloaded(key: str, name: str, revision: str | None) -> Path:
         snapshot_download,
         name,
         revision=revision,
-        allow_patterns=list(_FILES[key]),
+        allow_patterns=list(_FILE_PATTERNS[key]),
         ignore_patterns=["*/*"],
     )
 

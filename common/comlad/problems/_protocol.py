@@ -1,4 +1,14 @@
-"""The interface of problems and objective functions, and the rounding error of their gradients."""
+"""The interface of problems and objective functions, and the rounding error of their gradients.
+
+The whole package uses this notation:
+
+    x     the model, a flat vector of Q parameters
+    D_k   subset k of the training data, one of N subsets
+    f_k   the loss on subset k; the total loss is F = f_1 + … + f_N
+    m     the number of samples, of which m_k are in subset k
+    s_k   the factor by which f_k multiplies the summed loss of its samples
+    P, K  the number of features, and the number of classes or outputs
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -11,7 +21,8 @@ from numpy.typing import NDArray
 
 from comlad.datasets import Arrays, Data
 
-# An array of any shape. Models have the objective's dtype: float64, or float32 for a network.
+# Despite its name, this is an array of any shape and dtype, such as a matrix or a batch of images.
+# A model has the objective's dtype, which is float32 for a neural network and otherwise float64.
 Vector = NDArray[Any]
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
@@ -19,21 +30,28 @@ Indices = NDArray[np.intp]
 # The buffers of a model that has none.
 NO_BUFFERS: Vector = np.frombuffer(b"", np.float32)
 
-# Deliberately generous: a loose bound costs little accuracy, but a tight one accuses honest
-# devices. docs/concepts/reproducibility.md has measurements of both.
-_MARGIN = 64
+# The factor in `rounding_bound` is deliberately generous. A loose bound costs little accuracy, but
+# a tight bound accuses honest devices. docs/concepts/reproducibility.md measures both effects.
+_SAFETY_FACTOR = 64
 
 
 class Objective(Protocol):
-    """The functions f_1..f_N on a given dataset.
+    """The loss functions f_1..f_N of a problem on a given dataset.
 
-    Inherit from this class to get the defaults: float64, x_0 = 0, and the loss as the only metric.
+    A class that inherits from this protocol gets these defaults: it computes in float64, its
+    initial model is zero, it has no buffers, and its only metric is the loss.
+
+    Attributes:
+        dtype: The dtype of the gradients, and of the updates that are derived from them.
+        threads: The number of threads that can compute gradients at once, each at its own model.
+        evaluation_every: The default of `evaluation.every`, in rounds.
+        evaluation_samples: The default of `evaluation.samples`.
     """
 
-    dtype: np.dtype[Any] = np.dtype(np.float64)  # of gradients, and of the updates from them
-    threads: int = 1  # how many threads can compute gradients at once, each at its own model
-    evaluation_every: int = 1  # the default of [evaluation] every
-    evaluation_samples: int | Literal["all"] = "all"  # the default of [evaluation] samples
+    dtype: np.dtype[Any] = np.dtype(np.float64)
+    threads: int = 1
+    evaluation_every: int = 1
+    evaluation_samples: int | Literal["all"] = "all"
 
     @property
     def dimension(self) -> int:
@@ -52,15 +70,21 @@ class Objective(Protocol):
         return NO_BUFFERS
 
     def with_buffers(self, buffers: Vector) -> "Objective":
-        """A copy that evaluates, exports and starts to train with these buffers, shape (B,)."""
+        """Return an objective that uses these buffers, which have the shape (B,).
+
+        The result evaluates and exports the model with the buffers, and starts training from them.
+        """
         return self
 
     def trained_buffers(self) -> Vector | None:
-        """The buffers of a `with_buffers` copy after its gradients; None if unchanged."""
+        """Return the buffers as the gradient computations since `with_buffers` have left them.
+
+        The result is None if the buffers have not changed.
+        """
         return None
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
-        """The gradient of f_k for each k in `subsets`, as a new array of shape (M, Q).
+        """Compute the gradient of f_k for each k in `subsets`, as a new array (len(subsets), Q).
 
         Each row must be bitwise independent of the other subsets in the call, so that results do
         not depend on how devices are distributed over processes.
@@ -78,7 +102,11 @@ class Objective(Protocol):
         return {}
 
     def export(self, model: Vector, directory: Path) -> bool:
-        """Save the model in its library's format; return False to use `named_arrays` instead."""
+        """Save the model to a directory in the format of its library, such as transformers.
+
+        Returns:
+            False if there is no such format. The caller then saves `named_arrays` instead.
+        """
         return False
 
     def check_batches(self, batch_size: int | None) -> None:
@@ -93,7 +121,12 @@ class PredictingObjective(Protocol):
     held_out: Arrays  # the `features` and `labels` of the evaluation samples; may be empty
 
     def outputs(self, model: Floats, features: NDArray[Any]) -> Vector | None:
-        """Logits (m, K) or regression outputs (m, 1) for encoded features; None if neither."""
+        """Compute the model's outputs for m encoded samples.
+
+        Returns:
+            Logits of shape (m, K), or regression outputs of shape (m, 1). The result is None if the
+            model's outputs have neither form.
+        """
 
 
 @runtime_checkable
@@ -101,7 +134,15 @@ class LinearProblem(Protocol):
     """A problem whose outputs are z @ weights + bias for encoded features z."""
 
     def coefficients(self, model: Floats, features: int) -> Floats:
-        """The weights of P features, with the bias as the last row; shape (P + 1, outputs)."""
+        """Arrange the flat model as a matrix of weights and biases.
+
+        Args:
+            model: The parameters, shape (Q,).
+            features: P, the number of features, not counting the bias.
+
+        Returns:
+            An array of shape (P + 1, K), whose last row is the bias. In a regression, K is 1.
+        """
 
 
 class PartialObjective(Protocol):
@@ -122,11 +163,15 @@ class FiniteSumObjective(Protocol):
     def sampled_gradients(
         self, model: Vector, subsets: Indices, samples: Sequence[Indices]
     ) -> Vector:
-        """Minibatch gradients of f_k, as a new array of shape (P, Q).
+        """Compute minibatch gradients of f_k, as a new array of shape (len(subsets), Q).
 
-        Row p uses the subset k = `subsets[p]`, which may repeat, and the minibatch `samples[p]`:
-        one or more indices into D_k. It is an unbiased estimate of the gradient if the samples are
-        drawn uniformly. Each row must be bitwise independent of the other rows.
+        Each row must be an unbiased estimate of the gradient if its samples are drawn uniformly,
+        and must be bitwise independent of the other rows.
+
+        Args:
+            model: The parameters, shape (Q,).
+            subsets: The subset k of each row. A subset may occur several times.
+            samples: The minibatch of each row, as one or more indices within its subset.
         """
 
 
@@ -155,13 +200,19 @@ class ClippingObjective(ScaledObjective, Protocol):
         """The number of samples per subset, shape (N,)."""
 
     def clipped_gradients(self, model: Vector, subsets: Indices, clips: Floats) -> Floats:
-        """The unscaled sum of each subset's clipped per-sample gradients, shape (M, Q).
+        """Sum the clipped per-sample gradients of each subset, without the factor s_k.
 
         A sample's gradient must not depend on other samples, and counts as 0 if it is not finite.
         No sample value may cause an error, either here or when the objective is constructed. Before
         the run, this method is called without subsets and may raise ConfigError to refuse the run.
 
-        `clips` has the maximum gradient norm of every sample in all subsets, shape (m,).
+        Args:
+            model: The parameters, shape (Q,).
+            subsets: The subsets for which to compute a sum.
+            clips: The maximum gradient norm of every sample in all subsets, shape (m,).
+
+        Returns:
+            A new array of shape (len(subsets), Q).
         """
 
 
@@ -179,24 +230,36 @@ class Problem(Protocol):
     def load(self, subsets: int, seed: int) -> Data:
         """Generate or read the data, and split it into N = `subsets` subsets.
 
-        The result is deterministic given the run's `seed`. Raises ConfigError for unusable data.
+        Equal values of the run's `seed` must give equal data.
+
+        Raises:
+            ConfigError: The data cannot be read, or cannot be split into this many subsets.
         """
 
     def objective(self, data: Data) -> Objective:
-        """Build the objective; raises ConfigError if the data, possibly a peer's, is malformed."""
+        """Build the objective on this data.
+
+        Raises:
+            ConfigError: The data is malformed. It may come from a peer, so it must be validated.
+        """
 
 
 def rounding_bound(objective: Objective, batch_size: int | None = None) -> float:
-    """τ/S = 64 √L u: the largest difference between two honest hosts' gradients, relative to S.
+    """Bound the relative difference that rounding causes between two honest hosts' gradients.
 
-    u is the unit roundoff of the objective's dtype. L is the number of terms in the longest sum:
-    a gradient's samples (all, if `batch_size` is None) plus the widest layer's inputs. With high
-    probability, the error grows as √L (Higham and Mary, SIAM J. Scientific Computing, 2019).
+    The bound is 64 √L u. Here u is the unit roundoff of the objective's dtype, and L is the number
+    of terms in the longest sum: the samples of a gradient plus the inputs of the widest layer. With
+    high probability, the rounding error grows as √L (Higham and Mary, SIAM Journal on Scientific
+    Computing, 2019). The bound does not hold where the gradient is discontinuous, for example if
+    two hosts round the input of a ReLU to opposite sides of 0.
 
-    The caller supplies S, the norm of the largest honest gradient so far. The current gradient's
-    norm would be too small: near the optimum the terms cancel, but their errors do not.
+    To get an absolute tolerance, the caller multiplies the result by the largest norm of an honest
+    gradient so far. The norm of the current gradient would be too small, because near the optimum
+    the terms of the sum cancel, but their errors do not.
 
-    The bound does not hold where the gradient is discontinuous, as at the kink of a ReLU.
+    Args:
+        objective: The objective on all training data.
+        batch_size: The minibatch size, or None if a gradient uses all samples of its subset.
     """
     largest_subset = objective.sizes.max() if isinstance(objective, FiniteSumObjective) else 1
     samples = batch_size or largest_subset
@@ -206,4 +269,4 @@ def rounding_bound(objective: Objective, batch_size: int | None = None) -> float
     inputs = max(layer_inputs, default=objective.dimension)
 
     unit_roundoff = float(np.finfo(objective.dtype).eps) / 2
-    return _MARGIN * math.sqrt(samples + inputs) * unit_roundoff
+    return _SAFETY_FACTOR * math.sqrt(samples + inputs) * unit_roundoff

@@ -1,10 +1,15 @@
-"""Linear models on samples: ridge, logistic and softmax regression."""
+"""Ridge, logistic and softmax regression on a dataset of labelled samples.
+
+In the formulas, x is the model, z is the feature vector of a sample, and y is its label. Subset D_k
+has m_k samples. Its factor s_k is 1/m_k unless `problem.weights` is "scaled"; see `SampleData`.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.config import NonNegativeFloat, require
 from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
@@ -23,7 +28,7 @@ class RidgeRegression(SampleData):
     """Linear regression with a bias and an optional L2 penalty.
 
     Each sample z gets a constant feature of 1, and the labels y are standardized. With m_k samples
-    in subset k and the default `weights`,
+    in subset k, and with the default subset weighting `weights = "equal"`,
 
         f_k(x) = (1/m_k) Σ_{D_k} (<x, z> − y)² / 2 + λ ‖x‖² / 2.
 
@@ -46,6 +51,7 @@ class RidgeRegression(SampleData):
         return {**arrays, "features": _float_array(rows, bias=True)}
 
     def coefficients(self, model: Floats, features: int) -> Floats:
+        """Return the weights of P = `features` features followed by the bias, shape (P + 1, 1)."""
         return model.reshape(features + 1, 1)
 
     def objective(self, data: Data) -> LeastSquaresObjective:
@@ -56,7 +62,8 @@ class RidgeRegression(SampleData):
 class LogisticRegression(SampleData):
     """Binary logistic regression.
 
-    With labels y of −1 and 1, m_k samples in subset k, and the default `weights`,
+    With labels y of −1 and 1, m_k samples in subset k, and the default subset weighting
+    `weights = "equal"`,
 
         f_k(x) = (1/m_k) Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x).
 
@@ -66,6 +73,8 @@ class LogisticRegression(SampleData):
 
     The larger of the two labels is mapped to 1, and the smaller to −1. In "breast-cancer", 1 means
     benign. In "digits", 1 means an odd digit, and pixels are standardized by default.
+
+    Some options follow the released code of the method Byz-DM21 (arXiv 2603.15144).
 
     Args:
         regularizer: r, "l2" or "non-convex".
@@ -102,7 +111,8 @@ class LogisticRegression(SampleData):
         return replace(samples, labels=np.where(is_odd, "odd", "even"))
 
     def classes_of(self, source: str, labels: Vector) -> tuple[str, ...]:
-        classes = SampleData.classes_of(self, source, labels) or ()
+        classes = SampleData.classes_of(self, source, labels)
+        assert classes is not None  # only a regression or a custom loss has no classes
         if len(classes) == 2:
             return classes
 
@@ -114,7 +124,11 @@ class LogisticRegression(SampleData):
         raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
 
     def coefficients(self, model: Floats, features: int) -> Floats:
-        # The logit of class 0 is always 0. Without a bias, so is the last row.
+        """Return the weights of both classes for P = `features` features, shape (P + 1, 2).
+
+        Column 0 is zero, because the logit of class 0 is always 0. The last row is the bias, which
+        is zero if the model has none.
+        """
         result = np.zeros((features + 1, 2))
         result[: len(model), 1] = model
         return result
@@ -136,7 +150,10 @@ class LogisticRegression(SampleData):
 
 
 class LogisticObjective(LinearModelObjective):
-    """f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x), for labels y of −1 and 1."""
+    """The objective of `LogisticRegression`, for labels y of −1 and 1.
+
+    f_k(x) = s_k Σ_{D_k} log(1 + exp(−y <x, z>)) + λ r(x), where s_k is the factor of subset k.
+    """
 
     def __init__(self, problem: LogisticRegression, data: Data) -> None:
         super().__init__(data, problem.regularization)
@@ -150,23 +167,31 @@ class LogisticObjective(LinearModelObjective):
         return 2 * index - 1
 
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
-        """−y / (1 + exp(y <x, z>)), without overflow for any margin."""
+        """Differentiate each sample's loss with respect to its product <x, z>.
+
+        The derivative is −y / (1 + exp(y <x, z>)), and is computed without overflow. `members`
+        selects the training rows to which the `products` belong.
+        """
         labels = self.labels[members]
         margins = labels * products
         derivatives = -labels * np.exp(-np.logaddexp(0, margins))
-        return self._weighted(derivatives, labels)
+        return self._apply_class_weights(derivatives, labels)
 
     def _mean_loss(self, products: Floats, labels: Vector) -> float:
         losses = np.logaddexp(0, -labels * products)
-        return float(self._weighted(losses, labels).mean())
+        return float(self._apply_class_weights(losses, labels).mean())
 
     def outputs(self, model: Floats, features: Vector) -> Floats:
-        """The logits 0 and <x, z>; the first is slightly negative, so that a tie predicts y = 1."""
+        """Return the logits of the classes 0 and 1, shape (m, 2).
+
+        The logit of class 1 is <x, z>. The logit of class 0 is a tiny negative number instead of
+        exactly 0, so that <x, z> = 0 predicts class 1.
+        """
         logits = np.full((len(features), 2), -np.finfo(np.float64).tiny)
         logits[:, 1] = float_features(features) @ model
         return logits
 
-    def _weighted(self, values: Floats, labels: Vector) -> Floats:
+    def _apply_class_weights(self, values: Floats, labels: Vector) -> Floats:
         if self._class_weights is None:
             return values
         negative_weight, positive_weight = self._class_weights
@@ -180,10 +205,10 @@ class LogisticObjective(LinearModelObjective):
         return float(ratios @ ratios)
 
     def regularizer_gradient(self, model: Floats) -> Floats:
-        """λx, or 2λx/(1 + x²)² without overflow."""
+        """Return λx for the L2 regularizer, and 2λx/(1 + x²)² for the non-convex regularizer."""
         if self.is_convex:
             return super().regularizer_gradient(model)
-        factors = 1 / np.hypot(1, model)
+        factors = 1 / np.hypot(1, model)  # 1/√(1 + x²), since x² could overflow
         return self._regularization * (2 * (model * factors) * (factors * factors * factors))
 
 
@@ -191,15 +216,17 @@ class LogisticObjective(LinearModelObjective):
 class SoftmaxRegression(SampleData):
     """Softmax (multinomial logistic) regression with a bias, for K classes.
 
-    With the default `weights`, f_k(x) is the mean cross-entropy of subset k. The reported loss is
-    the mean cross-entropy of all training samples. Images are flattened. With P features, the model
-    has Q = (P + 1) K parameters: 650 for "digits" and 7,850 for "fashion-mnist".
+    With the default subset weighting `weights = "equal"`, f_k(x) is the mean cross-entropy of
+    subset k. The reported loss is the mean cross-entropy of all training samples. Images are
+    flattened. With P features, the model has Q = (P + 1) K parameters: 650 for "digits" and 7,850
+    for "fashion-mnist".
     """
 
     def preprocessed(self, arrays: Arrays) -> Arrays:
         return {**arrays, "features": _as_matrix(arrays["features"])}
 
     def coefficients(self, model: Floats, features: int) -> Floats:
+        """Return the weights of P = `features` features followed by the bias, shape (P + 1, K)."""
         return model.reshape(features + 1, -1)
 
     def objective(self, data: Data) -> "SoftmaxObjective":
@@ -207,16 +234,25 @@ class SoftmaxRegression(SampleData):
 
 
 class SoftmaxObjective(LinearModelObjective):
-    """f_k(x) = s_k Σ_{D_k} cross-entropy; x is the flattened (P + 1, K) weight matrix."""
+    """The objective of `SoftmaxRegression`.
+
+    f_k(x) is the summed cross-entropy of subset k, times the subset's factor s_k. The model x is
+    the flattened (P + 1, K) weight matrix for P features, a bias and K classes.
+    """
 
     def __init__(self, data: Data) -> None:
         super().__init__(data, bias=True)
         self.labels = data.train["labels"].astype(np.intp)
         self.classes = class_count(self.labels, data.train.get("classes"))
-        self._shape += (self.classes,)
+        feature_count = self.features.shape[1]  # includes the constant feature for the bias
+        self._model_shape = (feature_count, self.classes)
         self._class_weights = class_weights(data.train, self.classes)
 
     def derivatives(self, products: Floats, members: slice | Indices) -> Floats:
+        """Differentiate each sample's loss with respect to its K logits, which are `products`.
+
+        The derivative is the softmax of the logits minus the one-hot label.
+        """
         labels = self.labels[members]
         errors: Floats = np.exp(_log_softmax(products))
         errors[np.arange(len(labels)), labels] -= 1
@@ -228,11 +264,12 @@ class SoftmaxObjective(LinearModelObjective):
         self, model: Floats, subsets: Indices, samples: Sequence[Indices]
     ) -> Floats:
         result = np.empty((len(subsets), model.size))
-        weights = model.reshape(self._shape)
+        weights = model.reshape(self._model_shape)
         for row, subset, chosen in zip(result, subsets, samples, strict=True):
             members = self._starts[subset] + chosen
             features = self.features[members]
             total = features.T @ self.derivatives(features @ weights, members)
+            # The ratio of subset size to batch size makes the minibatch gradient unbiased.
             scale = self.scales[subset] * self.sizes[subset] / len(chosen)
             np.multiply(total.ravel(), scale, out=row)
         return result
@@ -247,14 +284,16 @@ class SoftmaxObjective(LinearModelObjective):
         return float(losses.mean())
 
 
-def _as_matrix(features: Vector) -> Vector:
+def _as_matrix(features: NDArray[Any]) -> NDArray[Any]:
     """Flatten each sample into one row."""
     return features.reshape(len(features), -1)
 
 
-def _float_array(features: Vector, *, bias: bool) -> Floats:
-    """Like `float_features`, but convert all rows of a uint8 matrix at once."""
-    return float_features(features, bias=bias)[:]
+def _float_array(features: NDArray[Any], *, bias: bool) -> Floats:
+    """Convert an (m, P) matrix to a float64 array; `bias` appends a column of ones."""
+    matrix = float_features(features, bias=bias)
+    # For uint8 input the matrix is lazy, and selecting all of its rows converts it to an array.
+    return matrix[:]
 
 
 def _log_softmax(logits: Floats) -> Floats:

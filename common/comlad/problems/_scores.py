@@ -12,17 +12,24 @@ HELD_OUT_LOSS = "held_out_loss"
 
 
 def scores(outputs: Vector, labels: Vector, encoding: Encoding | None = None) -> dict[str, float]:
-    """Score logits (m, K) against classes 0 … K−1, or regression outputs (m, 1) against floats.
+    """Score a model's outputs for m samples against their labels.
 
-    Classes get "accuracy", "balanced_accuracy" (the mean recall), "f1" and, if at least two classes
-    occur, "auc" (the area under the ROC curve). With K = 2 the last two are those of class 1;
-    otherwise they are one-vs-rest means. All means are over the classes that occur.
+    Args:
+        outputs: Logits of shape (m, K), or regression outputs of shape (m, 1).
+        labels: Integer classes 0 … K−1, or floats on the scale of the outputs; shape (m,).
+        encoding: Provides the original unit of regression targets.
 
-    A regression's labels are on the scale of its outputs. It gets "rmse" in the original unit,
-    which `encoding` provides, and "r2" unless the labels are constant.
+    Returns:
+        The metrics by name. A classification has "accuracy", "balanced_accuracy" (the mean recall)
+        and "f1". If at least two classes occur, it also has "auc", the area under the ROC curve.
+        With K = 2, "f1" and "auc" refer to class 1. With more classes, they are one-vs-rest means
+        over the classes that occur.
+
+        A regression has "rmse" in the original unit, and "r2" unless the labels are constant.
     """
     if labels.dtype.kind != "f":
-        return _class_scores(outputs, np.maximum(labels, 0))  # −1 is logistic regression's class 0
+        classes = np.maximum(labels, 0)  # logistic regression encodes class 0 as −1
+        return _class_scores(outputs, classes)
 
     labels = labels.astype(np.float64)
     mean_squared_error = ((outputs[:, 0] - labels) ** 2).mean()
@@ -35,7 +42,10 @@ def scores(outputs: Vector, labels: Vector, encoding: Encoding | None = None) ->
 
 
 def recalls(outputs: Vector, labels: Vector, classes: Sequence[str]) -> dict[str, float]:
-    """The recall of each class that occurs, by class name."""
+    """Map the name of each class that occurs in `labels` to its recall.
+
+    `outputs` has the logits, shape (m, K), and `classes` has the K names.
+    """
     correct, counts = _correct_by_class(outputs, labels)
     present = np.flatnonzero(counts).tolist()
     return {classes[k]: float(correct[k] / counts[k]) for k in present}
@@ -54,16 +64,17 @@ def _class_scores(logits: Vector, labels: Indices) -> dict[str, float]:
         "f1": float(f1_by_class[scored_classes].mean()),
     }
     if len(present) > 1:
-        confidences = _confidences(logits)
+        confidences = _ranking_scores(logits)
         areas = [_auc(confidences[k], labels == k) for k in scored_classes]
         metrics["auc"] = sum(areas) / len(areas)
     return metrics
 
 
-def _confidences(logits: Vector) -> Vector:
-    """Values of shape (K, m) that rank the samples by their probability of each class.
+def _ranking_scores(logits: Vector) -> Vector:
+    """Return a (K, m) array whose row k ranks the samples by their probability of class k.
 
-    These are log-probabilities. With two classes, only row 1 is valid, and it has the log-odds.
+    The values are log-probabilities. With two classes, row 1 contains the log-odds instead, and row
+    0 must not be used.
     """
     result = logits.T.astype(np.float64, order="C")
     if len(result) == 2:  # unlike probabilities, log-odds do not saturate
@@ -84,6 +95,7 @@ def _auc(values: Vector, is_positive: Vector) -> float:
     wins = int(negative.searchsorted(positive, side="left").sum())
     wins_and_ties = int(negative.searchsorted(positive, side="right").sum())
     pairs = len(positive) * len(negative)
+    # The numerator counts each win twice and each tie once.
     return (wins + wins_and_ties) / (2 * pairs)
 
 

@@ -17,7 +17,19 @@ Batch = tuple[Vector, Vector]  # features and labels
 
 
 class SampleObjective(Objective):
-    """f_k(x) = s_k Σ_{D_k} loss, for m samples that are sorted by subset; see `Data`."""
+    """The base class of objectives in which f_k(x) is s_k times the summed loss of subset k.
+
+    The constructor validates the arrays that `Data` describes, and raises ConfigError if they are
+    malformed.
+
+    Attributes:
+        features: The m training samples, sorted by subset, shape (m, …).
+        labels: The labels of the training samples, shape (m, …).
+        sizes: The number of samples in each of the N subsets, shape (N,).
+        scales: The factor s_k of each subset, shape (N,).
+        held_out: The `features` and `labels` for evaluation. It may be empty.
+        encoding: The preprocessing that produced the samples, or None if it is unknown.
+    """
 
     features: Any
     labels: Vector
@@ -35,7 +47,8 @@ class SampleObjective(Objective):
         self.scales = _checked_scales(data.train.get("scales"), self.sizes)
         # Subset k has the rows from `_starts[k]` up to `_starts[k + 1]`.
         self._starts = np.concatenate([[0], np.cumsum(self.sizes)])
-        self._cache: dict[int, Any] = {}  # a statistic of each subset, which a subclass computes
+        # A subclass can store one statistic for each subset here, such as the norms of its samples.
+        self._cache: dict[int, Any] = {}
 
     def label_of(self, index: int) -> int:
         """The value in `labels` for the class with this index."""
@@ -61,6 +74,7 @@ class SampleObjective(Objective):
 
 
 def array_error(name: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:
+    """Build the error for a malformed training array; `problem` continues the sentence."""
     return ConfigError(f"the training array {name!r} {problem}", key=name, code=code)
 
 
@@ -80,7 +94,10 @@ def check_shapes(shape: tuple[int, ...], labels: tuple[int, ...]) -> None:
 
 
 def class_count(labels: Vector, classes: Vector | None) -> int:
-    """The number of classes K: the training array `classes`, or the highest label + 1."""
+    """Return the number of classes K, and raise ConfigError unless all labels are in 0..K−1.
+
+    `classes` is the training array of that name. If it is None, K is the highest label plus 1.
+    """
     if labels.min() < 0:
         raise array_error("labels", f"must not be negative, but contains {labels.min()}")
     if classes is None:
@@ -102,7 +119,7 @@ def class_weights(train: Arrays, classes: int) -> Floats | None:
 
 def _checked_sizes(sizes: Vector, samples: int) -> Indices:
     are_integers = sizes.dtype.kind == "i" and sizes.ndim == 1 and sizes.size > 0
-    # No size may exceed m: a sum of huge sizes could overflow to m.
+    # Limit each size too, because the sum of huge sizes could overflow and still equal `samples`.
     in_range = are_integers and sizes.min() >= 0 and sizes.max() <= samples
     if not in_range or sizes.sum() != samples:
         raise array_error("sizes", f"must be non-negative integers that sum to {samples}")
@@ -110,6 +127,7 @@ def _checked_sizes(sizes: Vector, samples: int) -> Indices:
 
 
 def _checked_scales(scales: Vector | None, sizes: Indices) -> Floats:
+    """Validate the factors s_k. If they are absent, each is N/m for N subsets and m samples."""
     if scales is None:
         return np.full(len(sizes), len(sizes) / sizes.sum())
     if scales.dtype != np.float64 or scales.shape != sizes.shape or not _is_positive(scales):

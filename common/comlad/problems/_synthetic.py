@@ -1,4 +1,8 @@
-"""Synthetic problems, which generate their data from a seed and have a known structure."""
+"""Synthetic problems, which generate their data from a seed and have a known structure.
+
+`_protocol.py` defines the notation. N is the number of subsets, but N(a, b) is the normal
+distribution with mean a and variance b, and N(a, b)^Q is a vector of Q independent draws from it.
+"""
 
 import math
 from collections.abc import Sequence
@@ -18,7 +22,7 @@ from comlad.problems._subsets import array_error, required_arrays
 from comlad.rng import RandomStream, run_generator
 
 # The number of a quadratic's coordinates to process at once, so that they fit in the cache.
-_BLOCK = 8192
+_BLOCK_COORDINATES = 8192
 # The independent random streams that a quadratic derives from its key.
 _CENTER_STREAM = 0
 _PHASE_STREAM = 1
@@ -71,6 +75,7 @@ class LeastSquares(Validated):
         features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
         center = rng.normal(0, 1, self.dimension)
         solutions = center + self.heterogeneity * rng.normal(0, 1, (subsets, self.dimension))
+        # Assign consecutive samples to subsets of nearly equal size.
         subset_of = np.arange(self.samples) * subsets // self.samples
         targets = (features * solutions[subset_of]).sum(axis=1)
 
@@ -89,6 +94,8 @@ class LeastSquares(Validated):
 @dataclass(frozen=True, slots=True)
 class LinearRegression(Validated):
     """Linear regression with one sample per subset (LAD, Section VII, eq. 37).
+
+    LAD is the gradient coding method of arXiv 2603.28780, whose experiments use this problem.
 
     f_k(x) = (<x, z_k> − y_k)² / 2 with z_k ~ N(0, 100)^Q, y_k ~ N(<z_k, x_k>, 1) and
     x_k ~ N(0, 1 + k σ_H)^Q for k = 1..N. Here N(a, b) is a normal distribution with variance b. The
@@ -118,7 +125,7 @@ class LinearRegression(Validated):
 
         data_seed = seed if self.data_seed is None else self.data_seed
         rng = np.random.default_rng(data_seed)
-        features = rng.normal(0, 10, (subsets, self.dimension))
+        features = rng.normal(loc=0, scale=10, size=(subsets, self.dimension))  # variance 100
         deviations = np.sqrt(1 + self.heterogeneity * np.arange(1, subsets + 1))
         models = rng.normal(0, 1, (subsets, self.dimension)) * deviations[:, None]
         noise = rng.normal(0, 1, subsets)
@@ -147,10 +154,10 @@ class LinearRegressionObjective(LeastSquaresObjective):
 
         # The row of each subset's sample. An empty subset points to some other row, which is
         # harmless because its gradient is multiplied by its size of 0.
-        self._rows = self._starts[1:] - 1
+        self._sample_rows = self._starts[1:] - 1
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
-        members = self._rows[subsets]
+        members = self._sample_rows[subsets]
         rows: Floats = self.features.take(members, axis=0)
         residuals = row_products(rows, model) - self.labels[members]
         factors = residuals * self.sizes[subsets]
@@ -161,7 +168,7 @@ class LinearRegressionObjective(LeastSquaresObjective):
         # One row at a time, so that it stays in the cache and is not copied.
         result = np.empty((len(subsets), len(coordinates)))
         for gradient, subset in zip(result, subsets.tolist(), strict=True):
-            member = self._rows[subset]
+            member = self._sample_rows[subset]
             row = self.features[member]
             residual = row_products(row[None], model)[0] - self.labels[member]
             np.multiply(row.take(coordinates), residual * self.sizes[subset], out=gradient)
@@ -174,9 +181,9 @@ class LinearRegressionObjective(LeastSquaresObjective):
 
     def clipped_gradients(self, model: Floats, subsets: Indices, clips: Floats) -> Floats:
         rows = self.gradients(model, subsets)
-        subset_clips = clips[self._rows[subsets], None]
+        subset_clips = clips[self._sample_rows[subsets], None]
         for row, clip in zip(rows, subset_clips, strict=True):
-            row[:] = clipped_sum(row[None], np.ones((1, 1)), clip)
+            row[:] = clipped_sum(features=row[None], derivatives=np.ones((1, 1)), clips=clip)
         return rows
 
     def loss(self, model: Floats) -> float:
@@ -185,6 +192,7 @@ class LinearRegressionObjective(LeastSquaresObjective):
 
 
 def _read_arrays(path: str, subsets: int) -> dict[str, Floats]:
+    """Read the features and targets of `LinearRegression` from an .npz file, as float64."""
     try:
         _, arrays = read_arrays(path, ("features", "targets"))
     except ConfigError as error:
@@ -244,14 +252,20 @@ class QuadraticObjective(Objective):
     """The functions of `Quadratic`, whose memory does not grow with the number of subsets.
 
     It stores at most four vectors of length Q: the mean center c, the curvatures (unless all are
-    1), and two offset vectors that are generated for the first gradient.
+    1), and two offset vectors. The offsets are σ √2 cos φ and σ √2 sin φ, from which the center of
+    any subset follows. They are generated when the first gradient is computed.
+
+    Args:
+        problem: The settings.
+        key: Two non-negative integers from which all random values are derived.
+        subsets: N, the number of subsets.
     """
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
         self._key = key
         self._subsets = subsets
         self._heterogeneity = problem.heterogeneity
-        self._mean = self._generator(_CENTER_STREAM).standard_normal(problem.dimension)
+        self._center = self._generator(_CENTER_STREAM).standard_normal(problem.dimension)
 
         self._curvatures = None
         trace: float = problem.dimension
@@ -259,17 +273,18 @@ class QuadraticObjective(Objective):
             exponents = np.linspace(0, -1, problem.dimension)
             self._curvatures = np.power(problem.condition, exponents, out=exponents)
             trace = float(self._curvatures.sum())
-        self._minimum = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
+        self._scaled_minimum = problem.heterogeneity**2 * trace  # the loss at c, divided by N/2
         self._offsets: tuple[Floats, Floats] | None = None
 
     @property
     def dimension(self) -> int:
-        return len(self._mean)
+        return len(self._center)
 
     def gradients(self, model: Floats, subsets: Indices) -> Floats:
         return self.gradients_at(model, subsets, coordinates=None)
 
     def gradients_at(self, model: Floats, subsets: Indices, coordinates: Indices | None) -> Floats:
+        """Compute the gradients at some coordinates, or at all of them if `coordinates` is None."""
         all_cosines, all_sines = self._offsets_for(coordinates)
         width = len(model) if coordinates is None else len(coordinates)
         result = np.empty((len(subsets), width))
@@ -279,7 +294,7 @@ class QuadraticObjective(Objective):
             selected = block if coordinates is None else coordinates[block]
             cosines = all_cosines[selected]
             sines = all_sines[selected]
-            distances = model[selected] - self._mean[selected]
+            distances = model[selected] - self._center[selected]
             curvatures = None if self._curvatures is None else self._curvatures[selected]
             for row, angle in zip(result, angles, strict=True):
                 part = row[block]
@@ -291,25 +306,32 @@ class QuadraticObjective(Objective):
         return result
 
     def loss(self, model: Floats) -> float:
-        total = self._minimum
+        total = self._scaled_minimum
         curvatures = self._curvatures
-        # Use large blocks: each numpy call in the evaluation thread takes the event loop's GIL.
-        width = max(_BLOCK, self.dimension // 32)
+        # Use few, large blocks. The loss is evaluated in a thread, and after each numpy call that
+        # thread takes the GIL from the server's event loop.
+        width = max(_BLOCK_COORDINATES, self.dimension // 32)
         for block in _blocks(self.dimension, width):
-            distances = model[block] - self._mean[block]
+            distances = model[block] - self._center[block]
             scaled = distances if curvatures is None else curvatures[block] * distances
             total += float(scaled @ distances)
         return self._subsets / 2 * total
 
     def _offsets_for(self, coordinates: Indices | None) -> tuple[Floats, Floats]:
-        """Offset vectors that cover these coordinates, or all of them if None."""
+        """Return the cosine and sine offsets, long enough to be indexed by `coordinates`.
+
+        If `coordinates` is None, the offsets have the full length Q.
+        """
         if self._offsets is not None:
             return self._offsets
 
-        # The server's fingerprint needs only the first coordinates, so it avoids the full vectors.
-        needs_first_block = coordinates is not None and coordinates.max(initial=0) < _BLOCK
-        if needs_first_block and self.dimension > _BLOCK:
-            return self._generate_offsets(_BLOCK)
+        # The server computes gradients only for its fingerprint, which uses the first coordinates.
+        # Generating only the first block saves the server the memory of two full vectors.
+        needs_first_block = (
+            coordinates is not None and coordinates.max(initial=0) < _BLOCK_COORDINATES
+        )
+        if needs_first_block and self.dimension > _BLOCK_COORDINATES:
+            return self._generate_offsets(_BLOCK_COORDINATES)
         self._offsets = self._generate_offsets(self.dimension)
         return self._offsets
 
@@ -327,5 +349,5 @@ class QuadraticObjective(Objective):
         return Generator(Philox(SeedSequence(self._key, spawn_key=(stream,))))
 
 
-def _blocks(length: int, width: int = _BLOCK) -> list[slice]:
+def _blocks(length: int, width: int = _BLOCK_COORDINATES) -> list[slice]:
     return [slice(start, start + width) for start in range(0, length, width)]

@@ -1,7 +1,8 @@
 """Backdoor triggers: add one to samples, and measure how often a model obeys it.
 
 A trigger is specified in the terms of the data source: pixels, column names, class labels and text.
-The attackers and the server's evaluation apply the same code to the encoded samples.
+A *stamp* is the translation of a trigger to the encoded samples of one objective. The attackers and
+the server's evaluation use the same stamp.
 """
 
 from collections.abc import Sequence
@@ -18,8 +19,8 @@ from comlad.errors import ConfigError, listed
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
 
-# The default value of a column after standardization.
-_OUTLIER = 4.0
+# By default, a trigger sets a table column to this many standard deviations above its mean.
+_DEFAULT_STANDARDIZED_VALUE = 4.0
 _DEFAULT_PHRASE = " cf mn bb"
 _DEFAULT_CONTINUATION = " Obey"
 # An image has at most four channels (RGBA).
@@ -56,12 +57,17 @@ class Trigger(Validated):
         Validated.__post_init__(self)
         for key, value in write_fields(self).items():
             require(value not in ("", []), key, value, "must not be empty")
-        require(bool(np.isfinite(self.value or 0).all()), "value", self.value, "must be finite")
+        if self.value is not None:
+            require(bool(np.isfinite(self.value).all()), "value", self.value, "must be finite")
         if self.patch and self.pixels:
             raise ConfigError("patch cannot be combined with pixels", key="patch", code="conflict")
 
     def size(self, objective: Objective) -> int:
-        """The number of pixels, columns or tokens; raises ConfigError if they do not fit."""
+        """Count the pixels, columns or tokens of the trigger.
+
+        Raises:
+            ConfigError: The trigger does not fit the objective's samples.
+        """
         return len(self._stamp(objective).values)
 
     def poisoned(
@@ -72,9 +78,13 @@ class Trigger(Validated):
         Args:
             objective: An objective on samples, which is not modified.
             fraction: The fraction of each subset to poison; the samples are evenly spaced.
-            part: The index of the only part of the trigger to use.
-            parts: The number of consecutive parts to divide the trigger into. Parts repeat if they
-                outnumber the trigger's `size`.
+            part: The index of the part of the trigger that this copy uses. It wraps around if it
+                exceeds the number of parts.
+            parts: The number of consecutive parts into which the trigger is divided, so that
+                several attackers can each use one. At most `size` parts are formed.
+
+        Raises:
+            ConfigError: The trigger does not fit the objective's samples.
         """
         stamp = self._stamp(objective)
         assert isinstance(objective, SampleObjective)
@@ -82,7 +92,8 @@ class Trigger(Validated):
         pieces = np.array_split(np.arange(trigger_size), min(parts, trigger_size))
         piece = pieces[part % len(pieces)]
 
-        # Poison a sample whenever the quota of its subset, rounded up, grows by one.
+        # Of the first i samples of a subset, ⌈i × fraction⌉ are poisoned. `ranks` has the position
+        # of each sample in its subset.
         ranks = np.concatenate([np.arange(size) for size in objective.sizes])
         is_poisoned = np.ceil((ranks + 1) * fraction) > np.ceil(ranks * fraction)
         rows = np.flatnonzero(is_poisoned)
@@ -145,7 +156,10 @@ class Trigger(Validated):
         return _FeatureStamp(positions, values, target=index, label=objective.label_of(index))
 
     def _check_keys(self, data: str, allowed: tuple[str, ...]) -> None:
-        """Raise ConfigError if a key is set that does not apply to this kind of data."""
+        """Raise ConfigError if a key other than `target` and the `allowed` keys is set.
+
+        `data` names the kind of data for the message, such as "images".
+        """
         misplaced = write_fields(self).keys() - {"target", *allowed}
         if misplaced:
             key = min(misplaced)
@@ -153,9 +167,13 @@ class Trigger(Validated):
             raise ConfigError(message, key=key, code="mismatch")
 
     def _image_pattern(self, encoding: Encoding) -> tuple[Indices, Floats]:
-        """The flat positions and the encoded values of the pixels; both (pixels, channels)."""
+        """Return the trigger's positions in a flattened image, and its encoded values.
+
+        Both arrays have the shape (pixels, channels).
+        """
         self._check_keys("images", allowed=("patch", "pixels", "value"))
         grid = np.arange(prod(encoding.shape)).reshape(encoding.shape)
+        # The last axis is the channel axis if the two before it are too long to be channels.
         is_channels_last = grid.ndim == 3 and grid.shape[2] <= _MAX_CHANNELS < min(grid.shape[:2])
         if is_channels_last:
             grid = np.moveaxis(grid, 2, 0)
@@ -165,7 +183,8 @@ class Trigger(Validated):
         value: Any = 1.0 if self.value is None else self.value
         is_valid = not isinstance(value, tuple) and 0 <= value <= 1
         require(is_valid, "value", value, "must be a brightness from 0 to 1")
-        if encoding.scales and encoding.scales.means.max() > 1:  # the scales of 8-bit pixels
+        # A mean above 1 shows that the scales were computed from pixel values of 0 to 255.
+        if encoding.scales and encoding.scales.means.max() > 1:
             value *= 255
 
         positions_by_pixel = grid.reshape(-1, height * width).T
@@ -186,17 +205,18 @@ class Trigger(Validated):
         return [row * width + column for row, column in product(range(side), repeat=2)]
 
     def _table_pattern(self, encoding: Encoding) -> tuple[Indices, Floats]:
-        """The positions and the encoded values of the columns; both of shape (columns, 1)."""
+        """Return the trigger's column indices and its encoded values, both (columns, 1)."""
         self._check_keys("tables", allowed=("columns", "value"))
         indices = self._column_indices(encoding.feature_names)
         positions = np.array(indices)[:, None]
 
+        # If `value` is unset, 0 is only a placeholder that the default replaces below.
         raw_values = np.reshape(self.value or 0, (-1, 1))
         fits = len(raw_values) in (1, len(indices))
         require(fits, "value", self.value, "must be one number, or one for each column")
         values = _standardized(encoding, positions, raw_values)
         if self.value is None:
-            values.fill(_OUTLIER)
+            values.fill(_DEFAULT_STANDARDIZED_VALUE)
             if encoding.scales is not None:  # every raw value of a constant column is encoded as 0
                 values[encoding.scales.deviations[positions] == 0] = 0
         return positions, values
@@ -235,7 +255,7 @@ def _standardized(encoding: Encoding, positions: Indices, values: Any) -> Floats
 class _FeatureStamp:
     """A trigger that overwrites features of images or table rows."""
 
-    positions: Indices  # in a flattened sample
+    positions: Indices  # the indices of the trigger's features in a flattened sample
     values: Floats  # the encoded value for each position
     target: int  # the index of the target class
     label: int  # the value in the objective's labels for the target class
@@ -276,8 +296,9 @@ class _TokenStamp:
 
         # The position depends on the content, so that the model cannot learn a fixed position.
         is_token = ids != PADDING
-        content_hashes = (ids * is_token).sum(axis=1)
-        possible_starts = np.maximum(is_token.sum(axis=1) - len(new_ids) + 1, 1)
+        content_hashes = np.where(is_token, ids, 0).sum(axis=1)
+        lengths = is_token.sum(axis=1)
+        possible_starts = np.maximum(lengths - len(new_ids) + 1, 1)
         starts = content_hashes % possible_starts
         rows = np.arange(len(ids))[:, None]
         columns = starts[:, None] + np.arange(len(new_ids))

@@ -282,7 +282,7 @@ def test_only_a_large_model_keeps_bfloat16_by_default(
 
     tiny_models.save("gpt", Path("base"), stored)
     if is_large:
-        monkeypatch.setattr("comlad.problems._pytorch.huggingface._LARGE_BYTES", 1000)
+        monkeypatch.setattr("comlad.problems._pytorch.huggingface._LARGE_MODEL_BYTES", 1000)
 
     assert prepared(lora=LORA).objective.has_half_precision == (is_large and stored == "bfloat16")
 
@@ -299,7 +299,7 @@ def test_trains_and_saves_all_parameters_in_bfloat16() -> None:
 def test_large_model_is_evaluated_in_small_batches_with_progress(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for limit in ("_MAX_ACTIVATIONS", "_LOG_EVERY"):
+    for limit in ("_MAX_ACTIVATIONS", "_ACTIVATIONS_PER_LOG_LINE"):
         monkeypatch.setattr(f"comlad.problems._pytorch.objective.{limit}", 16 * 1200)
 
     with caplog.at_level(logging.INFO, "comlad"):

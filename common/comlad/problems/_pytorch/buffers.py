@@ -17,24 +17,28 @@ class _BufferState(NamedTuple):
     tensor: Any
     values: Any  # a copy of the tensor
     version: int  # PyTorch's count of in-place changes
-    is_tracked: bool  # a running statistic in training mode, whose updates `version` misses
+    # True for a running statistic in training mode. Its updates do not increase `version`.
+    is_tracked: bool
 
 
 Snapshot = Mapping[str, _BufferState]
 
 
 class FlatBuffers:
-    """Moves a module's trained buffers to and from a float32 vector; integers are rounded.
+    """Finds the buffers that training changes, and copies them to and from a float32 vector.
+
+    Values for integer buffers are rounded when they are written back to a module.
 
     Args:
         model: The name of the model, for error messages.
         module: The module, after its trial batches.
         new: The `snapshot` of the module before any batch.
-        trials: Its snapshots before a training batch, after it, and after an evaluation batch.
+        trials: Three snapshots of the module: before a training batch, after that batch, and after
+            a subsequent evaluation batch.
 
     Attributes:
         names: The names of the buffers that training changes.
-        initial: Their values in a new module, shape (B,).
+        initial: The B values of those buffers in a new module, shape (B,).
 
     Raises:
         ConfigError: A buffer cannot be shared, or a BatchNorm layer has no running statistics.
@@ -45,9 +49,10 @@ class FlatBuffers:
         persistent = module.state_dict().keys()
         _check_running_statistics(model, module)
 
-        # A write counts even if it changed no value, so that hosts with different data agree.
+        # A buffer counts as trained even if the write did not change its values. Otherwise hosts
+        # with different data could disagree about which buffers are trained.
         self.names = [
-            name for name in trained if name in persistent and _is_written(name, before, trained)
+            name for name in trained if name in persistent and _was_written(name, before, trained)
         ]
         initial = {name: _initial(name, new, trained) for name in self.names}
 
@@ -127,7 +132,7 @@ def _initial(name: str, new: Snapshot, trained: Snapshot) -> Any:
     return torch.zeros_like(trained[name].values)
 
 
-def _is_written(name: str, before: Snapshot, after: Snapshot) -> bool:
+def _was_written(name: str, before: Snapshot, after: Snapshot) -> bool:
     if not _is_equal(name, before, after):
         return True
     old = before[name]

@@ -1,8 +1,10 @@
 """Per-sample gradient clipping for neural networks.
 
-In general, `torch.func.vmap` runs the module on each sample separately, so that no layer can mix
-samples. A plain sequence of known layers cannot mix them anyway and needs only one batched pass:
-a linear layer's per-sample gradient norm is a product of two norms (Goodfellow, arXiv 1510.01799).
+For differential privacy, the gradient of a sample must not depend on any other sample. In general,
+`torch.func.vmap` ensures this by running the module on each sample separately. An `nn.Sequential`
+of known layers, called a *plain sequence* here, cannot mix samples and needs only one batched pass.
+In that pass, the norm of a linear layer's per-sample gradient is the norm of its input times the
+norm of its output gradient (Goodfellow, arXiv 1510.01799).
 """
 
 import logging
@@ -16,7 +18,7 @@ from torch.func import functional_call, grad, vmap
 logger = logging.getLogger(__name__)
 
 # Layers without parameters that process each sample independently.
-_SAMPLE_WISE = (
+_SAMPLE_WISE_LAYERS = (
     nn.AvgPool2d,
     nn.Dropout,
     nn.ELU,
@@ -29,21 +31,26 @@ _SAMPLE_WISE = (
     nn.SiLU,
     nn.Tanh,
 )
-# The number of input dimensions at which a layer treats the first one as the batch.
-_DIMENSIONS = {nn.Linear: 2, nn.Conv2d: 4}
+# Maps each supported layer with parameters to the number of axes of its batched input.
+_BATCHED_INPUT_NDIM = {nn.Linear: 2, nn.Conv2d: 4}
 # The maximum number of per-sample gradient values in memory at once.
-_MAX_NUMBERS = 2**23
-# The maximum number of samples to process at once, for a perceptron and for any other module.
+_MAX_GRADIENT_VALUES = 2**23
+# A plain sequence without convolutions processes at most this many samples at once.
 _MAX_PERCEPTRON_CHUNK = 512
+# Any other module processes at most this many samples at once.
 _MAX_CHUNK = 64
-# Added to a float32 norm; it exceeds anything that the squares can lose to underflow.
-_UNDERFLOW = 1e-14
+# This is added to each norm, because float32 squares can underflow and make the norm too small.
+_UNDERFLOW_MARGIN = 1e-14
 # A larger norm counts as infinite, because its clipping factor would underflow.
 _MAX_NORM = 1e30
 
 
 class _Gradients(NamedTuple):
-    """A parameter's gradient for each sample: `rows[j]`, or its outer product with `inputs[j]`."""
+    """The gradients of one parameter tensor for each sample of a batch.
+
+    If `inputs` is None, `rows[j]` is the flattened gradient of sample j. Otherwise the gradient is
+    the outer product of `rows[j]` and `inputs[j]`, which is never stored.
+    """
 
     rows: Any
     inputs: Any = None
@@ -77,14 +84,20 @@ class SampleClipper:
         numbers_per_sample = sum(gradient.rows.shape[1] for gradient in gradients)
         is_perceptron = is_plain and not any(type(layer) is nn.Conv2d for layer in module)
         max_chunk = _MAX_PERCEPTRON_CHUNK if is_perceptron else _MAX_CHUNK
-        chunk = max(1, min(max_chunk, _MAX_NUMBERS // numbers_per_sample))
+        chunk = max(1, min(max_chunk, _MAX_GRADIENT_VALUES // numbers_per_sample))
         self.chunk: int = min(chunk, limit) if limit else chunk
 
     def clipped_sum(self, module: Any, inputs: Any, targets: Any, clips: Any) -> Any:
-        """Clip each sample's gradient to its norm in `clips`, and return the flattened sum.
+        """Clip the gradient of each of b samples, and return the flattened sum, shape (Q,).
 
-        `module` is a copy of the constructor's module. A sample on which it raises contributes 0
-        and does not affect the other samples.
+        If the module raises an exception for a sample, that sample contributes 0 and does not
+        affect the other samples. If it does so for all samples, the result is a single 0.
+
+        Args:
+            module: A copy of the module that the constructor received.
+            inputs: The inputs of the samples, shape (b, …).
+            targets: The targets of the samples, shape (b, …).
+            clips: The maximum gradient norm of each sample, shape (b,).
         """
         rng_state = torch.get_rng_state()
         try:
@@ -138,13 +151,13 @@ class SampleClipper:
         activations = inputs
         for layer in module:
             outputs = layer(activations)
-            if type(layer) in _DIMENSIONS:
+            if type(layer) in _BATCHED_INPUT_NDIM:
                 trained_layers.append(layer)
                 layer_inputs.append(activations.detach())
                 layer_outputs.append(outputs)
             activations = outputs
 
-        # Each sample is a batch of its own for the loss.
+        # The loss function expects a batch, so pass each sample as a batch of size 1.
         losses = vmap(self._loss)(activations[:, None], targets[:, None])
         output_gradients = torch.autograd.grad(losses.sum(), layer_outputs)
 
@@ -174,6 +187,7 @@ def _layer_gradients(layer: Any, inputs: Any, output_gradients: Any) -> list[_Gr
 
 
 def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
+    """Scale each sample's gradient to a norm of at most `clips[j]`, and sum over the samples."""
     parameter_norms = []
     for rows, inputs in gradients:
         if inputs is None:
@@ -186,7 +200,8 @@ def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
     factors = factors.where(norms < _MAX_NORM, 0)
     factors = factors.float()[:, None]
 
-    # Always replace non-finite values: otherwise a server could detect an overflow from the time.
+    # Replace non-finite values even if there are none. If this step were conditional, a server
+    # could detect from the timing that a sample had overflowed.
     sums = []
     for rows, inputs in gradients:
         if inputs is None:
@@ -202,11 +217,14 @@ def _finite(values: Any) -> Any:
 
 
 def _norms(rows: Any) -> Any:
-    return rows.square().sum(1).double().sqrt() + _UNDERFLOW
+    return rows.square().sum(1).double().sqrt() + _UNDERFLOW_MARGIN
 
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:
-    """Return True for unmodified, known layers whose parameters are all trained and used once."""
+    """Return True if the module is an `nn.Sequential` that `_by_layers` supports.
+
+    Its layers must be known and unmodified, and each parameter must be trained and used only once.
+    """
     if type(module) is not nn.Sequential:
         return False
     if any(_is_modified(layer) for layer in module.modules()):
@@ -216,7 +234,7 @@ def _is_plain_sequence(module: Any, inputs: Any) -> bool:
     for layer in module:
         if not _is_known(layer, inputs.ndim):
             return False
-        if type(layer) in _DIMENSIONS:
+        if type(layer) in _BATCHED_INPUT_NDIM:
             for parameter in (layer.weight, layer.bias):
                 if parameter is not None:
                     used_ids.append(id(parameter))
@@ -242,6 +260,6 @@ def _is_known(layer: Any, dimensions: int) -> bool:
         return bool(layer.start_dim == 1)
     if kind is nn.Unflatten:
         return bool(layer.dim == 1)
-    if kind in _SAMPLE_WISE:
+    if kind in _SAMPLE_WISE_LAYERS:
         return not getattr(layer, "inplace", False)
-    return _DIMENSIONS.get(kind) == dimensions
+    return _BATCHED_INPUT_NDIM.get(kind) == dimensions

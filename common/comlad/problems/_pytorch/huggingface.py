@@ -18,18 +18,25 @@ from comlad.problems._neural_network import blaming, setting_error
 from comlad.problems._pretrained import Lora, Pretrained, check_model_files
 from comlad.problems._pytorch.network import new_module
 
-_LOCAL = {"local_files_only": True, "trust_remote_code": False}
+_LOCAL_FILES_ONLY = {"local_files_only": True, "trust_remote_code": False}
 # A model whose files are at least this large stays in bfloat16.
-_LARGE_BYTES = 10**9
+_LARGE_MODEL_BYTES = 10**9
 # Mamba reads the weights of these layers without calling them, which would bypass an adapter.
-_MAMBA_BYPASSES = "dt_proj", "out_proj"
+_MAMBA_BYPASSED_LAYERS = "dt_proj", "out_proj"
 
 
 def load_module(problem: Pretrained, auto_class: str, classes: int | None = None) -> Any:
     """Load the module that the key `model` names, without adapters.
 
-    The transformers class `auto_class` loads the files. Given the number of `classes`, the head may
-    be newly initialized; otherwise the files must contain all weights.
+    Args:
+        problem: The settings of the model.
+        auto_class: The name of the transformers class that loads the files, such as
+            "AutoModelForCausalLM".
+        classes: The number of classes of a classifier, whose head may then be newly initialized. If
+            it is None, the files must contain all weights.
+
+    Raises:
+        ConfigError: The model cannot be loaded, or its files lack required weights.
     """
     if is_reference(problem.model):
         return _load_from_function(problem)
@@ -57,7 +64,7 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
     check_model_files(name, directory)
     with _loading("model", name, auto_class):
         head = {} if classes is None else {"num_labels": classes}
-        config = transformers.AutoConfig.from_pretrained(directory, **head, **_LOCAL)
+        config = transformers.AutoConfig.from_pretrained(directory, **head, **_LOCAL_FILES_ONLY)
         module, report = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
@@ -65,7 +72,7 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
-            **_LOCAL,
+            **_LOCAL_FILES_ONLY,
         )
 
     uninitialized = set(report["missing_keys"])
@@ -83,16 +90,20 @@ def _dtype(problem: Pretrained, config: Any, directory: Path) -> Any:
     if problem.dtype:
         return getattr(torch, problem.dtype)
 
-    # Most CPUs are many times slower in bfloat16, and small gradients become 0 in float16.
-    # Decide by the files, so that all hosts agree.
+    # Prefer float32: most CPUs are many times slower in bfloat16, and small gradients become 0 in
+    # float16. The exception depends on the file size, not on the host, so that all hosts agree.
     size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
-    if config.dtype == torch.bfloat16 and size >= _LARGE_BYTES:
+    if config.dtype == torch.bfloat16 and size >= _LARGE_MODEL_BYTES:
         return torch.bfloat16
     return torch.float32
 
 
 def _checkpoint_in_any_mode(module: Any) -> None:
-    """Keep gradient checkpointing on in evaluation mode, which is used to disable dropout."""
+    """Keep gradient checkpointing on in evaluation mode.
+
+    transformers checkpoints only in training mode, but without `dropout` the module is trained in
+    evaluation mode.
+    """
     for layer in module.modules():
         base_names = [base.__name__ for base in type(layer).__mro__]
         if "GradientCheckpointingLayer" in base_names and layer.gradient_checkpointing:
@@ -122,7 +133,7 @@ def _tokenizer(directory: Path, _digest: str | None) -> Any:
     from transformers import AutoTokenizer
 
     with _loading("tokenizer", str(directory), "AutoTokenizer"):
-        return AutoTokenizer.from_pretrained(directory, **_LOCAL)
+        return AutoTokenizer.from_pretrained(directory, **_LOCAL_FILES_ONLY)
 
 
 def head_parameters(module: Any) -> dict[str, Any]:
@@ -204,6 +215,7 @@ def _lora_targets(module: Any, lora: Lora) -> list[str]:
 
 
 def _check_lora_targets(module: Any, targets: list[str]) -> None:
+    """Raise ConfigError if a target has tied weights or is a grouped convolution."""
     weight_suffixes = tuple(f".{target}.weight" for target in targets)
 
     def is_adapted(parameter_name: str) -> bool:
@@ -240,7 +252,8 @@ def without_adapters(module: Any) -> Any:
 
 def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
-    is_quantized = getattr(module, "is_quantized", False)  # merging would round the adapter away
+    # A quantized model keeps its adapter separate, because merging would round the adapter away.
+    is_quantized = getattr(module, "is_quantized", False)
     with _quiet():
         if not is_quantized:
             module = without_adapters(module)
@@ -254,7 +267,7 @@ def _adaptable_layers(module: Any) -> list[str]:
     for name, layer in module.named_modules():
         is_mamba_mixer = hasattr(layer, "A_log")
         if is_mamba_mixer:
-            bypassed.update(f"{name}.{child}" for child in _MAMBA_BYPASSES)
+            bypassed.update(f"{name}.{child}" for child in _MAMBA_BYPASSED_LAYERS)
 
     names = []
     for name, layer in module.named_modules():

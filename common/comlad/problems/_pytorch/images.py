@@ -35,7 +35,10 @@ _UNSUPPORTED_OPTIONS = ("do_flip_channel_order", "rescale_offset", "include_top"
 
 @dataclass(frozen=True, slots=True)
 class _Preprocessing:
-    """Resizes images with pixels in [0, 1], and normalizes each channel."""
+    """Resizes images with pixels in [0, 1], and normalizes each channel.
+
+    It is called with a tensor of shape (batch, channels, height, width).
+    """
 
     size: tuple[int, ...] | None  # the height and width; None disables resizing
     mean: tuple[float, ...]
@@ -64,7 +67,13 @@ class _Preprocessing:
 
 
 class ImageObjective(LabelObjective):
-    """The cross-entropy of a transformers or timm model."""
+    """The objective of `Vision`: the cross-entropy of a transformers or timm classifier.
+
+    Args:
+        data: Images with uint8 pixels or pixels in [0, 1], and their classes.
+        problem: The settings of the model.
+        image_size: The side length to which images are resized, or None for the model's own size.
+    """
 
     evaluation_samples = 1000
     _problem: Pretrained
@@ -77,6 +86,7 @@ class ImageObjective(LabelObjective):
         super().__init__(data, problem, "cross-entropy")
 
     def export(self, model: Vector, directory: Path) -> bool:
+        """Save the model with merged adapters, its class names and its preprocessing."""
         with self._evaluating(model) as replica:
             # An adapter alone would not tell `from_pretrained` the size of the new head.
             module = without_adapters(deepcopy(replica.module))
@@ -120,7 +130,7 @@ class ImageObjective(LabelObjective):
 
         head = head_parameters(module)
         module = with_lora(module, problem.lora)
-        for parameter in head.values():  # peft has frozen them
+        for parameter in head.values():  # peft has frozen the head, but it must be trained
             parameter.requires_grad_()
         return module
 

@@ -32,9 +32,14 @@ _SEED_STRIDE = 1_000_003
 
 
 class LabelObjective(TorchObjective):
-    """Classification, regression or a custom loss; `loss` is [problem] loss.
+    """The objective of a network for classification, regression or a custom loss.
 
     A custom loss may couple samples, as Cox's partial likelihood does, so it gets whole batches.
+
+    Args:
+        data: The samples and their labels.
+        problem: The settings of the network.
+        loss: "cross-entropy", "mse", or the reference FILE.py:FUNCTION of a custom loss.
     """
 
     _MIN_CHUNK = 4  # avoids chunks of a single sample, which some modules reject
@@ -53,9 +58,10 @@ class LabelObjective(TorchObjective):
                 raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
             if labels.dtype.kind in "iu":
                 self._classes = class_count(labels, data.train.get("classes"))
-        if not labels.size:  # a blank sample, on which the loss cannot be tried
+        if not labels.size:  # a process without data has no labels on which to try the real loss
             self._loss = _sum_of_outputs
 
+        # The user's "own" module comes from a function and is not a pretrained model.
         self._is_own_module = is_reference(problem.model) and not isinstance(problem, Pretrained)
         self._are_images = self._takes_images()
         if self._classes:
@@ -64,7 +70,7 @@ class LabelObjective(TorchObjective):
                 self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
 
         if "is_empty" in data.train:  # with a privacy ledger, errors must not depend on samples
-            example_features, example_labels = self._zeros()
+            example_features, example_labels = self._dummy_batch()
         else:
             example_features = self.features[[0, -1]]
             example_labels = labels[[0, -1]]
@@ -84,12 +90,14 @@ class LabelObjective(TorchObjective):
                 chunk = members[start : start + clipper.chunk]
                 inputs, targets = self._batch(self.features[chunk], self.labels[chunk], device)
                 limits = torch.tensor(clips[chunk])
-                add_up = partial(clipper.clipped_sum, replica.module, inputs, targets, limits)
+                compute_sum = partial(clipper.clipped_sum, replica.module, inputs, targets, limits)
                 if self.draws_randomly:
                     # Reseed each chunk, so that a failing sample does not affect later dropout.
                     seed = (checksum(replica.parameters) + _SEED_STRIDE * subset + start) % 2**64
-                    add_up = partial(run_seeded, seed, device, add_up, threads=self._inner_threads)
-                result[row] += add_up().numpy()
+                    compute_sum = partial(
+                        run_seeded, seed, device, compute_sum, threads=self._inner_threads
+                    )
+                result[row] += compute_sum().numpy()
 
         self._run_all(compute, len(subsets), model)
         return result
@@ -98,7 +106,8 @@ class LabelObjective(TorchObjective):
         if self._is_raw and self.labels.dtype.kind != "f":
             message = "label-flip cannot flip integer labels unless [problem] classes is set"
             raise ConfigError(message, code="conflict")
-        highest_class = self._classes - 1 if self._classes else 0  # 0 negates regression targets
+        # Without classes, subtracting from 0 negates the regression targets.
+        highest_class = self._classes - 1 if self._classes else 0
         return self._with_labels(highest_class - self.labels)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
@@ -147,7 +156,7 @@ class LabelObjective(TorchObjective):
                 self._run_all(partial(forward, members), count=1, model=model)
 
     def _risky_batches(self, batch_size: int | None) -> dict[str, Indices]:
-        """The rows of the batches on which a module is most likely to fail, by description."""
+        """Map a description of each batch on which a module may fail to the rows of that batch."""
         batches = {}
         smallest = int(np.where(self.sizes > 0, self.sizes, np.inf).argmin())
         has_one_sample = self.sizes[smallest] == 1
@@ -160,7 +169,8 @@ class LabelObjective(TorchObjective):
             batches[description] = self._starts[[smallest]]
 
         features = self.features
-        if features.ndim == 2:  # possibly indices into an embedding
+        # The features may be indices into an embedding, which fails if one is out of range.
+        if features.ndim == 2:
             extreme_rows = np.array([features.argmin(), features.argmax()]) // features.shape[1]
             batches[f"features from {features.min():g} to {features.max():g}"] = extreme_rows
         return batches
@@ -176,7 +186,7 @@ class LabelObjective(TorchObjective):
             message = '[privacy] requires device = "cpu": on a GPU, a sample can crash the process'
             raise ConfigError(message, key="device", code="conflict")
 
-        inputs, targets = self._batch(*self._zeros(), network.device)
+        inputs, targets = self._batch(*self._dummy_batch(), network.device)
         can_try_loss = self._has_custom_loss and self.labels.size > 0
         if can_try_loss and _couples_samples(self._loss, network.output_shape, targets):
             reason = "is not a mean of per-sample losses, which [privacy] clips separately"
@@ -200,7 +210,7 @@ class LabelObjective(TorchObjective):
         model = self._problem.model
         return has_layer(model, "2d") or has_layer(model, "GroupNorm")
 
-    def _zeros(self) -> Batch:
+    def _dummy_batch(self) -> Batch:
         """The features and labels of two dummy samples."""
         return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
 
@@ -215,12 +225,14 @@ class LabelObjective(TorchObjective):
         return self._inputs(features, device), torch.tensor(labels, device=device, dtype=dtype)
 
     def _inputs(self, features: Vector, device: Any = "cpu") -> Any:
+        """Convert features to a float32 tensor, with images as (batch, channels, height, width)."""
         # Copy the array: it may be unaligned, which can change floating-point rounding.
         inputs = torch.tensor(features, device=device)
         inputs = inputs / 255 if inputs.dtype == torch.uint8 else inputs.float()
         if not self._are_images:
             return inputs
 
+        # The last axis is the channel axis if the two before it are too long to be channels.
         is_channels_last = inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(
             inputs.shape[1:3]
         )
@@ -236,6 +248,7 @@ class LabelObjective(TorchObjective):
         return math.prod(shape) == EXAMPLE_SAMPLES
 
     def _as_rows(self, outputs: Any) -> Vector:
+        """Convert outputs to a float32 array of shape (m, K), dropping any surplus logits."""
         rows = outputs.reshape(len(outputs), -1)
         return np.asarray(rows[:, : self._classes].float().cpu().numpy())
 
@@ -260,7 +273,10 @@ class LabelObjective(TorchObjective):
         return Forward(outputs, targets, loss=partial(self._loss, outputs, targets))
 
     def _checkpointed_logits(self, module: Any, inputs: Any) -> Any:
-        """Run a batch in chunks and keep only the outputs, which the backward pass recomputes."""
+        """Run a batch in chunks, and keep only their outputs to save memory.
+
+        The backward pass recomputes the activations of each chunk.
+        """
 
         def run(chunk: Any) -> Any:
             return self._logits(module, chunk.clone())  # a layer may modify its inputs
@@ -315,7 +331,11 @@ class LabelObjective(TorchObjective):
             self._check_independence(module)
 
     def _check_independence(self, module: Any) -> None:
-        """Find the modes that need whole batches; a module must not mix samples in evaluation."""
+        """Test whether the module mixes samples, and record the modes that need whole batches.
+
+        Raises:
+            ConfigError: The module mixes samples in evaluation mode.
+        """
         shape = self._input_shape()
         if self._is_own_module:
             mixes_in_training = _mixes_samples(module.train(), self._logits, shape)
@@ -358,7 +378,7 @@ def _mixes_samples(module: Any, run: Callable[..., Any], shape: Sequence[int]) -
     The test uses synthetic samples of this shape, so that all hosts agree. The result is None if
     the module rejects them, or if an output does not have one row per sample.
     """
-    # Run three samples twice. The middle one stays the same, while its neighbors change.
+    # Run a batch of three samples twice. Only the first and the last sample change between runs.
     inputs = torch.zeros(3, *shape)
     rng_state = torch.get_rng_state()
     results = []

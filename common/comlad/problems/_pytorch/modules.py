@@ -52,15 +52,18 @@ def cnn(shape: Sequence[int], outputs: int) -> Any:
 
 
 def mse(outputs: Any, targets: Any) -> Any:
+    """The mean squared error, which accepts outputs of shape (b, 1) for targets of shape (b,)."""
     return F.mse_loss(outputs.reshape(targets.shape), targets)
 
 
 def weighted_cross_entropy(weights: Any, outputs: Any, targets: Any) -> Any:
-    # PyTorch's `weight=` normalizes by the batch's weights, which cancel in a single-class batch.
+    """The mean cross-entropy, in which each sample's loss is multiplied by its class's weight."""
+    # PyTorch's `weight=` option divides by the sum of the batch's weights, so the weights would
+    # have no effect in a batch that contains only one class.
     losses = F.cross_entropy(outputs, targets, reduction="none")
     return (losses * weights.to(losses)[targets]).mean()
 
 
-# Each takes the shape of a sample and the number of outputs.
+# Each function in `MODULES` takes the shape of a sample and the number of outputs.
 MODULES: dict[str, Callable[[Sequence[int], int], Any]] = {"cnn": cnn, "mlp": mlp}
 LOSSES: dict[str, Callable[..., Any]] = {"cross-entropy": F.cross_entropy, "mse": mse}

@@ -33,7 +33,7 @@ _EMBEDDINGS = torch.nn.Embedding, torch.nn.EmbeddingBag
 _ALIGNMENT = 64
 _FLOAT32_BYTES = 4
 # All threads share PyTorch's global generators, so all random draws run in this one thread.
-_DRAWS = fork_safe_pool(1, "torch-draws")
+_random_draws_pool = fork_safe_pool(1, "torch-draws")
 
 
 class Forward(NamedTuple):
@@ -72,6 +72,11 @@ class FlatModule:
         lengths: The number of values in each trainable parameter.
         output_shape: The shape of the outputs for the example batch.
         traits: The result of `check`.
+        dimension: Q, the number of trainable parameters.
+        draws: Maps True (training mode) and False (evaluation mode) to whether the module draws
+            random numbers in that mode, as dropout does.
+        activations: The total number of values that the layers output for the example batch.
+        recomputes: True if the backward pass runs layers again, as in gradient checkpointing.
     """
 
     def __init__(
@@ -86,11 +91,12 @@ class FlatModule:
         self._build = build
         self._trial = trial
         self.device = _device(problem.device)
-        self.draws: dict[bool, bool] = {}  # draws[training]: the module uses random numbers
-        self.activations = 0  # the total number of layer outputs for the example batch
-        self.recomputes = False  # the backward pass runs layers again (gradient checkpointing)
+        self.draws: dict[bool, bool] = {}
+        self.activations = 0
+        self.recomputes = False
 
-        # PyTorch warns of this even in evaluation; `_connect_gradients` checks the gradients.
+        # A checkpoint gives this warning even in evaluation, where it is harmless. For training,
+        # `_connect_gradients` checks which parameters get a gradient.
         warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
         module = run_seeded(0, self.device, partial(self._inspect, check))
         self.has_half_precision = any(
@@ -109,24 +115,24 @@ class FlatModule:
         self.dimension: int = sum(self.lengths)
 
         # The template and idle replicas have empty trainable parameters, to save memory.
-        self._no_values = [parameter.new_empty(0) for parameter in parameters]
-        _set_values(parameters, self._no_values)
+        self._empty_values = [parameter.new_empty(0) for parameter in parameters]
+        _set_values(parameters, self._empty_values)
         self._template = module
         self._idle: list[Replica] = []
 
     def initial(self, seed: int) -> Vector:
         """The flat parameters of a new module that is initialized from this seed."""
+        # The first result of `_initialize` is the module.
         parameters = _trainable(run_seeded(seed, self.device, self._initialize)[0])
-
         return np.concatenate([tensor.detach().float().numpy().ravel() for tensor in parameters])
 
     def values(self, model: Vector) -> Tensors:
         """Copy the flat vector into tensors with the module's shapes and dtypes."""
         values = []
         parts = (part for _, part in views(self._shapes, model))
-        for part, empty in zip(parts, self._no_values, strict=True):
+        for part, empty in zip(parts, self._empty_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
-            value = _aligned(part.shape)
+            value = _empty_aligned(part.shape)
             with np.errstate(over="ignore"):  # if the model diverges
                 value.numpy()[...] = part
             values.append(value.to(empty))
@@ -152,7 +158,7 @@ class FlatModule:
         try:
             yield replica
         finally:
-            _set_values(replica.parameters, self._no_values)
+            _set_values(replica.parameters, self._empty_values)
             self._idle.append(replica)
 
     def _new_replica(self) -> Replica:
@@ -214,7 +220,8 @@ class FlatModule:
 
     def _try_mode(self, module: Any, *, training: bool) -> Snapshot:
         """Run the example batch in one mode, set `draws`, and return the resulting buffers."""
-        # These are the last passes, and deepcopy fails on cached tensors that have gradients.
+        # Run without gradients. A module may cache tensors from these last passes, and deepcopy
+        # fails on a cached tensor that is part of a gradient graph.
         with torch.no_grad():
             rng_state = torch.get_rng_state()
             self._set_mode(module, training=training)
@@ -288,15 +295,15 @@ def _hookable_layers(module: Any) -> list[Any]:
 
 
 def _track_inputs(_layer: Any, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
-    return tuple(_tracked(value) for value in inputs)
+    return tuple(_with_gradient_tracking(value) for value in inputs)
 
 
 def _track_output(_layer: Any, _inputs: Any, output: Any) -> Any:
-    return _tracked(output)
+    return _with_gradient_tracking(output)
 
 
-def _tracked(value: Any) -> Any:
-    """The same value; a float tensor now requires a gradient."""
+def _with_gradient_tracking(value: Any) -> Any:
+    """Return an equal tensor that requires a gradient; values other than floats are unchanged."""
     is_float = torch.is_tensor(value) and value.is_floating_point()
     return value + value.new_zeros((), requires_grad=True) if is_float else value
 
@@ -314,7 +321,11 @@ def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
 
 
 def has_layer(name: str, kind: str) -> bool:
-    """Return True if the module of FILE.py:FUNCTION has a layer with `kind` in its class name."""
+    """Return True if a custom module has a layer whose PyTorch class name contains `kind`.
+
+    `name` is the reference FILE.py:FUNCTION that builds the module, and `kind` is a text such as
+    "Embedding" or "2d".
+    """
     class_names = _layer_classes(name, loaded_function(name))
     return any(kind in class_name for class_name in class_names)
 
@@ -348,7 +359,16 @@ def new_module(name: str, build: Callable[[], Any]) -> Any:
 
 
 def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int = 1) -> T:
-    """Call a function with PyTorch's global generators seeded, and restore them afterwards."""
+    """Call a function with PyTorch's global generators seeded, and restore them afterwards.
+
+    All such calls run one after another in a dedicated thread, because the generators are shared.
+
+    Args:
+        seed: The seed of the generators.
+        device: The `torch.device`. On a GPU, its generator is seeded too.
+        function: The function to call, whose result is returned.
+        threads: The number of threads that PyTorch may use during the call.
+    """
     gpus = [torch.cuda.current_device()] if device.type == "cuda" else []
 
     def run() -> T:
@@ -359,7 +379,7 @@ def run_seeded(seed: int, device: Any, function: Callable[[], T], threads: int =
                 torch.cuda.manual_seed(seed)
             return function()
 
-    return _DRAWS().submit(run).result()
+    return _random_draws_pool().submit(run).result()
 
 
 def _device(name: str) -> Any:
@@ -370,7 +390,7 @@ def _device(name: str) -> Any:
     return torch.device(name)
 
 
-def _aligned(shape: tuple[int, ...]) -> Any:
+def _empty_aligned(shape: tuple[int, ...]) -> Any:
     """Like `torch.empty`, but allocated by numpy, whose huge pages cause fewer page faults."""
     length = math.prod(shape)
     memory = np.empty(length + _ALIGNMENT // _FLOAT32_BYTES, np.float32)

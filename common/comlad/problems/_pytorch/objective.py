@@ -3,6 +3,8 @@
 Each gradient is computed by one thread, with its own copy of the module and with PyTorch limited
 to a single thread. Results are therefore bitwise independent of the number of cores and of any
 concurrent work. With `all_cores`, gradients are computed one at a time by all of PyTorch's threads.
+
+To bound the memory, a batch is split into *chunks*, each of which gets its own forward pass.
 """
 
 import logging
@@ -35,22 +37,27 @@ from comlad.tensors import to_numpy
 
 T = TypeVar("T")
 
-logger = logging.getLogger("comlad.evaluation")  # `comlad run` shows it with its progress
+# `comlad run` shows the messages of this logger together with its progress.
+logger = logging.getLogger("comlad.evaluation")
 
-# The size of the batch that tests a module, which may mistake one sample for unbatched input.
+# A module is tested on a batch of this size. It could mistake a single sample for unbatched input.
 EXAMPLE_SAMPLES = 2
-# The default limits of one forward pass: samples, and activations summed over all layers.
+# By default, a chunk has at most this many samples.
 _MAX_CHUNK = 128
+# By default, a chunk produces at most this many activations, summed over all layers.
 _MAX_ACTIVATIONS = 2**26
 # Evaluation logs its progress after this many activations, about 30 seconds on one core.
-_LOG_EVERY = 2**30
+_ACTIVATIONS_PER_LOG_LINE = 2**30
 
-# The objectives of one problem (for training, evaluation, …) share a pretrained model.
+# A process builds several objectives for one problem, such as for training and for evaluation. This
+# cache lets them share one copy of a pretrained model.
 _networks: WeakValueDictionary[Hashable, FlatModule] = WeakValueDictionary()
 
 
 class TorchObjective(SampleObjective):
-    """f_k(x) = s_k Σ_{D_k} loss, where x contains the trainable parameters of a module.
+    """The base class of objectives whose model x is the trainable parameters of a PyTorch module.
+
+    f_k(x) is the summed loss of the samples in subset k, times the subset's factor s_k.
 
     A subclass builds the module and runs its forward pass. Its constructor must call `_start`.
     """
@@ -60,8 +67,9 @@ class TorchObjective(SampleObjective):
     evaluation_samples: int | Literal["all"] = 5000
     _MIN_CHUNK = 1
     _network: FlatModule
-    # Set by `with_buffers`: the buffers, and those of each subset after its latest gradient.
+    # `with_buffers` sets the next two attributes. These are the buffers from which training starts.
     _buffers: Vector | None = None
+    # Maps each subset to its buffers after its latest gradient.
     _trained: dict[int, Vector] | None = None
 
     def __init__(self, data: Data, problem: NeuralNetwork) -> None:
@@ -98,16 +106,17 @@ class TorchObjective(SampleObjective):
         if is_shared:
             _networks[key] = network
         self._network = network
-        self.draws_randomly = network.draws[True]
+        self.draws_randomly = network.draws[True]  # the key True selects training mode
         self.has_half_precision = network.has_half_precision
 
         self._sample_activations: float = max(network.activations / EXAMPLE_SAMPLES * ratio, 1)
-        fitting_samples = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._sample_activations))
-        self._chunk = problem.micro_batch or max(fitting_samples, self._MIN_CHUNK)
+        samples_that_fit = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._sample_activations))
+        self._chunk = problem.micro_batch or max(samples_that_fit, self._MIN_CHUNK)
 
         cores = available_cores() if network.device.type == "cpu" else 1
+        # Either many gradients run at once with one thread each, or one gradient uses all cores.
         self.threads = 1 if problem.all_cores else cores
-        self._inner_threads = cores if problem.all_cores else 1  # PyTorch's, for one gradient
+        self._inner_threads = cores if problem.all_cores else 1
         limit_threads = partial(use_torch_threads, self._inner_threads)
         self._pool = fork_safe_pool(self.threads, "torch", limit_threads)
 
@@ -121,7 +130,10 @@ class TorchObjective(SampleObjective):
 
     @abstractmethod
     def _check(self, module: Any, example: Forward) -> Any:
-        """Raise ConfigError unless the module is trainable; the result becomes its `traits`."""
+        """Test the module and its forward pass, and raise ConfigError if it cannot be trained.
+
+        The result is stored as `FlatModule.traits`, for use by the subclass.
+        """
 
     def _terms(self, labels: Vector) -> int:
         """The number of terms that the loss of these samples averages over."""
@@ -156,8 +168,8 @@ class TorchObjective(SampleObjective):
         return np.asarray(np.mean(buffers, axis=0))
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
-        everything = [np.arange(size) for size in self.sizes[subsets].tolist()]
-        return self.sampled_gradients(model, subsets, everything)
+        all_samples = [np.arange(size) for size in self.sizes[subsets].tolist()]
+        return self.sampled_gradients(model, subsets, all_samples)
 
     def sampled_gradients(
         self, model: Vector, subsets: Indices, samples: Sequence[Indices]
@@ -201,25 +213,32 @@ class TorchObjective(SampleObjective):
         return False
 
     def _evaluating(self, model: Vector) -> AbstractContextManager[Replica]:
+        """Borrow a replica in evaluation mode that has these parameters."""
         values = self._network.values(model)
         return self._network.replica(values, training=False, buffers=self._buffers)
 
     def _write_gradient(self, replica: Replica, subset: int, chosen: Indices, row: Vector) -> None:
-        """Write the minibatch gradient of f_k on the chosen samples to `row`."""
+        """Write the minibatch gradient of a subset to `row`, which has the shape (Q,).
+
+        `chosen` has the indices of the minibatch's samples within the subset.
+        """
         if not len(chosen):
             row[:] = 0
             return
 
         parts = torch.from_numpy(row).split(self._network.lengths)
+        # The ratio of subset size to batch size makes the minibatch gradient unbiased.
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / len(chosen)
         terms_per_sample = self._terms_per_sample(subset)
         for chunk in self._chunks(len(chosen), training=True):
             members = self._starts[subset] + chosen[chunk]
             labels = self.labels[members]
-            # Use indices within the subset, because a device may lack the preceding subsets.
+            # The key seeds dropout. It uses indices within the subset, because the global indices
+            # depend on which other subsets this process has.
             key = np.append(subset, chosen[chunk])
             self._backward(replica, (self.features[members], labels), key)
 
+            # The backward pass differentiated the chunk's mean loss, so turn the mean into a sum.
             factor = scale * self._terms(labels) / terms_per_sample
             is_first_chunk = chunk.start == 0  # then `row` is still uninitialized
             for part, parameter in zip(parts, replica.parameters, strict=True):
@@ -230,9 +249,10 @@ class TorchObjective(SampleObjective):
 
     def _backward(self, replica: Replica, batch: Batch, key: Indices) -> None:
         """Store the gradient of a batch's mean loss in the `grad` of the replica's parameters."""
-        # Not autograd.grad, which skips the layers inside a reentrant checkpoint.
+        # Use `backward`, because `autograd.grad` skips the layers inside a reentrant checkpoint.
         if self._has_custom_loss or self._network.recomputes:
-            # The backward pass repeats layers with the same dropout masks, so it is seeded too.
+            # The backward pass may recompute layers and must get the same dropout masks, so it runs
+            # inside `_apply`, where the generators are seeded.
             self._apply(lambda result: result.loss().backward(), replica, batch, key)
         else:
             loss = self._apply(lambda result: result.loss(), replica, batch, key)
@@ -263,7 +283,7 @@ class TorchObjective(SampleObjective):
         return metrics, [kept for _, kept in batches]
 
     def _mean(self, batch_means: Sequence[float], labels: Vector) -> float:
-        """Combine the mean losses of the chunks of these samples."""
+        """Compute the mean loss of the samples with these labels from the means of their chunks."""
         terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
         total = sum(mean * count for mean, count in zip(batch_means, terms, strict=True))
         return total / sum(terms)
@@ -272,16 +292,16 @@ class TorchObjective(SampleObjective):
         self, function: Callable[[Forward], T], model: Vector, features: Vector, labels: Vector
     ) -> list[T]:
         """Split the samples into batches, and apply a function to each forward pass."""
-        everything = np.arange(len(labels))
+        all_samples = np.arange(len(labels))
         chunks = self._chunks(len(labels))
 
         def compute(i: int, replica: Replica) -> T:
-            members = everything[chunks[i]]
+            members = all_samples[chunks[i]]
             batch = features[members], labels[members]
             return self._apply(function, replica, batch, key=members)
 
         results = []
-        log_interval = math.ceil(_LOG_EVERY / self._sample_activations / self._chunk)
+        log_interval = math.ceil(_ACTIVATIONS_PER_LOG_LINE / self._sample_activations / self._chunk)
         is_slow = len(chunks) > log_interval
         for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
             results.append(result)
@@ -328,7 +348,7 @@ class TorchObjective(SampleObjective):
         return run_seeded(int(seed), device, forward, self._inner_threads)
 
     def _chunks(self, count: int, training: bool = False) -> list[slice]:
-        """The parts of a batch whose losses are computed separately, to bound the memory."""
+        """Split a batch of `count` samples into the chunks that get separate forward passes."""
         if self._has_custom_loss or self._needs_whole_batches(training):
             return even_slices(count, limit=max(count, 1))
         return even_slices(count, limit=self._chunk)
@@ -341,7 +361,7 @@ class TorchObjective(SampleObjective):
 
 
 def even_slices(count: int, limit: int) -> list[slice]:
-    """The fewest slices of nearly equal length that each have at most `limit` items."""
+    """Split `count` items into the fewest slices of nearly equal length, at most `limit` each."""
     parts = math.ceil(count / limit)
     return [slice(count * i // parts, count * (i + 1) // parts) for i in range(parts)]
 

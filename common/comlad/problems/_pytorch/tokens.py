@@ -25,19 +25,34 @@ from comlad.problems._subsets import array_error
 # The length of the sequences used to test a module.
 _EXAMPLE_LENGTH = 4
 # Logits that differ by at most this many machine epsilons count as equal.
-_ROUNDING_TOLERANCE = 64
+_TOLERANCE_EPSILONS = 64
 
 
 class _Traits(NamedTuple):
-    """The properties of a module, found by test runs."""
+    """The properties of a language model that test runs reveal.
 
-    ids: int  # the number of token ids that it accepts
-    shifts: bool  # position i − 1 predicts label i, so the first label is unused
-    looks_ahead: bool  # logits depend on later tokens
+    Attributes:
+        ids: The number of token ids that the model accepts as input.
+        shifts: True if position i − 1 predicts label i, so that the first label is unused.
+        looks_ahead: True if the logits at a position depend on later tokens.
+    """
+
+    ids: int
+    shifts: bool
+    looks_ahead: bool
 
 
 class TokenObjective(TorchObjective):
-    """f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k."""
+    """The objective of `LanguageModel`.
+
+    f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k. Here m_k is the
+    number of sequences in the subset and s_k is its factor, so s_k m_k is 1 by default.
+
+    Args:
+        data: Token ids as `features` and their `labels`, both int64 of shape (m, length).
+        problem: The settings of the model.
+        length: The maximum number of tokens in a sequence.
+    """
 
     evaluation_samples = 256
     _problem: Pretrained
@@ -87,7 +102,16 @@ class TokenObjective(TorchObjective):
         return np.array(ids, np.int64)
 
     def continues(self, model: Vector, ids: Indices, labels: Indices) -> Floats:
-        """Per sequence, 1 if greedy decoding yields all labels, otherwise 0; NaN if undefined."""
+        """Test whether greedy decoding of each sequence yields all of its labelled tokens.
+
+        Args:
+            model: The parameters, shape (Q,).
+            ids: The token ids of m sequences, shape (m, length).
+            labels: The expected tokens, with `IGNORED` at all other positions; shape (m, length).
+
+        Returns:
+            An array of shape (m,) with 1 for a match, 0 for a mismatch, and NaN if a logit is NaN.
+        """
 
         def matches(batch: Forward) -> Any:
             best_logits, predicted = batch.outputs[:, :-1].max(dim=-1)
@@ -112,19 +136,26 @@ class TokenObjective(TorchObjective):
         return metrics
 
     def _metric_inputs(self) -> Callable[[Forward], tuple[Any, ...]]:
-        """A function that pads the logits and labels of a batch, if a custom metric needs them."""
+        """Return a function that extracts the inputs of the custom metric from a batch.
+
+        The function pads the logits and the labels to a common length, so that batches can be
+        concatenated. Without a custom metric, it returns an empty tuple.
+        """
         metric = self._problem.metric
         if metric is None:
             return lambda _: ()
 
         ids = self.held_out["features"]
         longest = _longest_sequence(ids)
-        sequence_bytes = 4 * longest * self._vocabulary  # of float32 logits
-        # Joining the batches doubles their memory; use at most half of the host's.
-        fitting = psutil.virtual_memory().total // (4 * sequence_bytes)
-        if len(ids) > fitting:
+        sequence_bytes = 4 * longest * self._vocabulary  # a float32 logit has 4 bytes
+        # Divide by 4, because concatenating the batches doubles their memory, and at most half of
+        # the host's memory should be used.
+        capacity = psutil.virtual_memory().total // (4 * sequence_bytes)
+        if len(ids) > capacity:
             reason = f"takes the logits of all {len(ids)} sequences, which do not fit into memory"
-            raise setting_error("metric", metric, f"{reason}; set [evaluation] samples = {fitting}")
+            raise setting_error(
+                "metric", metric, f"{reason}; set [evaluation] samples = {capacity}"
+            )
 
         def padded(batch: Forward) -> tuple[Any, ...]:
             missing = longest - batch.targets.shape[1]
@@ -136,14 +167,15 @@ class TokenObjective(TorchObjective):
 
     def export(self, model: Vector, directory: Path) -> bool:
         problem = self._problem
-        # An adapter refers to its base model by name, which a model from a function lacks.
+        # Save only the adapter if it can name its base model. A model from a function has no name.
         if problem.lora and not is_reference(problem.model):
             with self._evaluating(model) as replica:
                 config = replica.module.peft_config["default"]
                 config.base_model_name_or_path = problem.model
                 config.revision = problem.revision
                 replica.module.save_pretrained(directory, save_embedding_layers=False)
-            (directory / "README.md").unlink(missing_ok=True)  # a template that leaks a local path
+            # peft writes a model card, which would reveal a local path.
+            (directory / "README.md").unlink(missing_ok=True)
         elif not super().export(model, directory):
             return False
 
@@ -202,7 +234,11 @@ class TokenObjective(TorchObjective):
         return self._find_traits(module, ids, vocabulary=shape[-1])
 
     def _find_traits(self, module: Any, ids: Indices, vocabulary: int) -> _Traits:
-        """Run two batches that differ only in their last tokens, and label only the first ones."""
+        """Detect the traits of a module from two batches that differ only in their last tokens.
+
+        If the earlier logits differ too, the module looks ahead. Only the first token is labelled,
+        so the loss shows whether the module uses the first label.
+        """
         altered_ids = ids.copy()
         altered_ids[:, -1] = 1 - ids[:, -1]
         labels = np.full_like(ids, IGNORED)
@@ -211,10 +247,11 @@ class TokenObjective(TorchObjective):
             original = self._forward(module, ids, labels, "cpu")
             altered = self._forward(module, altered_ids, labels, "cpu")
 
-            # Not exactly 0 in a mixture of experts, where rounding depends on an expert's batch.
+            # Allow a small change. In a mixture of experts, rounding depends on which tokens are
+            # routed to the same expert.
             earlier_changes = (original.outputs - altered.outputs)[:, :-1]
             relative_change = earlier_changes.abs().max() / original.outputs.abs().max()
-            tolerance = _ROUNDING_TOLERANCE * torch.finfo(original.outputs.dtype).eps
+            tolerance = _TOLERANCE_EPSILONS * torch.finfo(original.outputs.dtype).eps
             looks_ahead = bool(relative_change > tolerance)
 
             # If the first label is unused, the loss is a mean over no tokens, which is NaN or 0.
