@@ -29,7 +29,8 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-# Imported lazily, so that a device loads none of them. These are the only upward imports.
+# Maps each exported name to its module. The modules are imported on first use, so that a device
+# process does not load them. Nothing else in `comlad` imports `comlad_lab` or `comlad_device`.
 _SOURCES = {
     "aggregate": "comlad.aggregation",
     "attack": "comlad.attacks",

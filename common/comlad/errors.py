@@ -56,7 +56,7 @@ class ComladError(Exception):
         message: The problem and, if possible, the fix.
         key: The setting ("coding.load"), option ("--listen") or message field that caused the
             error; empty if no single one did.
-        code: The kind of problem (default: that of the exception class).
+        code: The kind of problem (default: the `code` attribute of the exception class).
     """
 
     code: ErrorCode = "failed"
@@ -111,7 +111,7 @@ def describe_exception(error: Exception) -> str:
 
 
 def listed(names: Sequence[object], most: int = 10) -> str:
-    """Join names or IDs for a message, shortening a long list to "a, b and 5 more"."""
+    """Join names or IDs for a message. After `most` names, the text ends like "and 5 more"."""
     text = ", ".join(str(name) for name in names[:most])
     if len(names) > most:
         text += f" and {len(names) - most} more"

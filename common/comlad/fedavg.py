@@ -1,4 +1,8 @@
-"""Robust FedAvg on named arrays: the part of `flower` and `nvflare` that imports neither."""
+"""Robust federated averaging (FedAvg) on named arrays.
+
+`comlad.flower` and `comlad.nvflare` share this code, which imports neither framework. Throughout,
+f is the number of clients that may be Byzantine or, if clients are weighted, their total weight.
+"""
 
 import re
 import reprlib
@@ -32,28 +36,34 @@ from comlad.tensors import BUFFERS, is_buffer, total_size, views
 __all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
 
 # The supported numpy dtype kinds.
-_FLOATS = "f"
-_INTEGERS = "iub"
+_FLOAT_KINDS = "f"
+_INTEGER_KINDS = "iub"
 _MAX_QUOTED_LENGTH = 200
 
 Arrays = Mapping[str, NDArray[Any]]
 Metrics = Mapping[str, int | float | list[int] | list[float]]
 # The name of a metric, and its length if it is a list.
-_Signature = tuple[str, int | None]
+_MetricSignature = tuple[str, int | None]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Trained:
-    """A client's validated model: its parameters minus the global ones, and its buffers."""
+    """A client's trained model, after validation.
+
+    Attributes:
+        update: The client's parameters minus the global parameters, flattened to shape (Q,).
+        buffers: The client's buffers by name.
+    """
 
     update: NDArray[np.floating]
     buffers: Arrays
 
 
 class GlobalModel:
-    """The arrays of the global model: Q parameters, and buffers.
+    """The arrays of the global model, divided into Q parameters and the buffers.
 
-    The aggregator sees only the parameters; see `is_buffer` and `aggregate_buffers`.
+    Buffers are state that is not trained by gradients, such as BatchNorm's running statistics. The
+    aggregator sees only the parameters; `aggregate_buffers` combines the buffers.
 
     Args:
         arrays: The model's arrays by name. They are not copied and not modified.
@@ -66,7 +76,7 @@ class GlobalModel:
     def __init__(self, arrays: Arrays, buffers: str = BUFFERS) -> None:
         self._arrays = dict(arrays)
         for name, array in arrays.items():
-            if array.dtype.kind not in _FLOATS + _INTEGERS:
+            if array.dtype.kind not in _FLOAT_KINDS + _INTEGER_KINDS:
                 message = f"array {name!r} must contain floats or integers, but is {array.dtype}"
                 raise ConfigError(message, code="wrong-type")
 
@@ -82,7 +92,12 @@ class GlobalModel:
 
     @np.errstate(over="ignore", invalid="ignore")
     def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
-        """Validate the arrays of a reply, which are a model or its difference from the global one.
+        """Validate the arrays of a client's reply, and compute its update.
+
+        Args:
+            arrays: The client's arrays by name.
+            are_differences: True if the client sent its model minus the global model, and False if
+                it sent the model itself.
 
         Raises:
             MessageError: An array is not finite, or the names, shapes or dtypes do not match those
@@ -99,7 +114,7 @@ class GlobalModel:
         buffers = {}
         for name, current in self._arrays.items():
             sent = arrays[name]
-            _check_like(name, sent, current)
+            _check_shape_and_dtype(name, sent, current)
             if name in parts:
                 values = parts[name]  # a view of `update`
                 values[...] = sent
@@ -123,6 +138,9 @@ class GlobalModel:
             update: The aggregate of the parameter updates, shape (Q,).
             buffers: The buffers of each of the n replies.
             weights: The weight of each reply, shape (n,).
+
+        Returns:
+            The arrays of the next global model, with the shapes and dtypes of the current model.
 
         Raises:
             RoundError: The result is not finite.
@@ -189,9 +207,10 @@ class RobustAveraging(Validated):
             self._certified[client] = int(count)
 
         self._rng = np.random.default_rng(self.rng)
-        self._reported: dict[Any, int] = {}  # the first count that each client reported
+        # Maps each client to the first sample count that it reported.
+        self._reported: dict[Any, int] = {}
         self._warnings: list[str] = []  # the previous round's warnings about weights
-        self._previous: NDArray[np.float64] | None = None  # the previous aggregate
+        self._previous: NDArray[np.float64] | None = None  # the previous round's aggregate
         self.start(())
 
         if self.is_weighted:
@@ -206,7 +225,12 @@ class RobustAveraging(Validated):
         self._rejected: set[Any] = set()
 
     def record_sample_count(self, client: Any, count: Any, key: str) -> None:
-        """Record the sample count that a client reports under `key`; only its first count is used.
+        """Record a client's sample count, unless it has reported one before.
+
+        Args:
+            client: The client's ID or name.
+            count: The reported value, which is untrusted. None means that it is missing.
+            key: The name of the reply's field that contains the count, for error messages.
 
         Raises:
             MessageError: The client is not certified, or the count is missing or invalid.
@@ -221,7 +245,10 @@ class RobustAveraging(Validated):
         self._reported.setdefault(client, int(count))
 
     def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
-        """Keep a validated reply, unless the client has already replied."""
+        """Keep a validated reply, unless the client has already replied in this round.
+
+        `trained` is None for a reply that contains only metrics, as in an evaluation round.
+        """
         if client in self.accepted or client in self._rejected:
             return
         self.accepted[client] = metrics
@@ -231,19 +258,27 @@ class RobustAveraging(Validated):
     def reject(self, client: Any, reason: MessageError) -> None:
         """Warn about a malformed reply, and count its client as Byzantine."""
         self.warn(f"the reply of {self.noun} {client} is rejected: {reason}")
-        if client not in self.accepted:  # an accepted vector must not lower f
+        # Each rejected client lowers the aggregator's f. A client that already has an accepted
+        # update must not lower it, because that update is still aggregated.
+        if client not in self.accepted:
             self._rejected.add(client)
 
     def next_model(self, model: GlobalModel) -> Arrays | None:
-        """The next global model; None, after a warning, if the model must stay unchanged."""
+        """Aggregate the accepted replies into the next global model.
+
+        If the round must be skipped, this logs the reason as a warning and returns None.
+        """
         try:
             return self._next_model(model)
-        except (RoundError, ConfigError) as error:  # ConfigError: the aggregator refuses
+        except (RoundError, ConfigError) as error:  # an aggregator may reject n, f or the weights
             self.warn(f"the model does not change: {error}")
             return None
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:
-        """Each client's metrics and weight, limited to the metrics of all honest clients."""
+        """Return the metrics and the weight of each client that reports all common metrics.
+
+        The module-level function `common_metrics` decides which metrics are common.
+        """
         all_weights = self._weighting().weights
         if sum(all_weights[client] for client in self.accepted) >= 2**63:  # would overflow int64
             return []
@@ -267,7 +302,12 @@ class RobustAveraging(Validated):
         return trimmed_averages(reports, np.array(report_weights), f=max(f - left_out, 0))
 
     def _checked_weights(self) -> tuple[NDArray[np.int64], int]:
-        """The replies' weights and the aggregator's f; raises if the round must be skipped."""
+        """Return the weights of the accepted replies, and the f to pass to the aggregator.
+
+        Raises:
+            RoundError: There are too few replies, or a fractional f rounds down to 0 clients.
+            ConfigError: The weights are unsafe for the aggregator.
+        """
         n = len(self.accepted)
         sampled = len(self.sampled)
         quorum = self.quorum or (sampled // 2 + 1)
@@ -283,7 +323,8 @@ class RobustAveraging(Validated):
         # Missing clients may be honest, so they lower f only as far as the aggregator requires.
         missing = sampled - n - len(self._rejected)
         weights, f = self._weights()
-        return weights, self.aggregation.largest_f(n, most=f, least=max(f - missing, 0))
+        f_if_missing_are_byzantine = max(f - missing, 0)
+        return weights, self.aggregation.largest_f(n, most=f, least=f_if_missing_are_byzantine)
 
     def _check_weighting(self) -> None:
         """Raise ConfigError if the weights are unsafe, and log the warnings that are new."""
@@ -334,7 +375,8 @@ class RobustAveraging(Validated):
             client: self._reported[client] for client in self.sampled if client in self._reported
         }
         f = self.f
-        if f >= 1 and not self._certified:  # a rejected client without a count is one of the f
+        # A rejected client that reported no count has no weight, but still counts toward f.
+        if f >= 1 and not self._certified:
             rejected_without_count = self._rejected - reported.keys()
             f = max(f - len(rejected_without_count), 0)
         return Weighting.of(reported, f, certified=self._certified, cap=self.cap, noun=self.noun)
@@ -343,13 +385,22 @@ class RobustAveraging(Validated):
 def common_metrics(
     reports: Sequence[Metrics], weights: NDArray[np.int64], f: int
 ) -> dict[int, Metrics]:
-    """Keep the metrics that all honest clients report; return the complete reports by index.
+    """Reduce the clients' reports to the metrics that all honest clients report.
 
-    Only finite values of the same length count as reports of a metric. The clients that report it
-    must have more than half of the total weight W, and at least W − f.
+    Let W be the total weight. A metric is *common* if the clients that report it have more than
+    half of W, and at least W − f. Only finite values count, and lists of different lengths count as
+    different metrics.
+
+    Args:
+        reports: The metrics of each of n clients.
+        weights: The weight of each client, shape (n,).
+        f: The total weight that may be Byzantine.
+
+    Returns:
+        A mapping from the index of each report that has all common metrics to those metrics.
     """
     signatures = [_signatures(report) for report in reports]
-    votes: Counter[_Signature] = Counter()
+    votes: Counter[_MetricSignature] = Counter()
     for report_signatures, weight in zip(signatures, weights.tolist(), strict=True):
         for signature in report_signatures:
             votes[signature] += weight
@@ -365,7 +416,7 @@ def common_metrics(
     return complete
 
 
-def _signatures(report: Metrics) -> set[_Signature]:
+def _signatures(report: Metrics) -> set[_MetricSignature]:
     """The name and length of each finite metric; a scalar has length None."""
     signatures = set()
     for name, value in report.items():
@@ -391,7 +442,9 @@ def read_array(name: str, sent: Any) -> NDArray[Any]:
         if version != (1, 0):
             raise ValueError(f"version {version}, expected (1, 0)")
         shape, is_fortran, dtype = npy.read_array_header_1_0(file)
-        if dtype.kind not in _FLOATS + _INTEGERS:  # an object array would read bytes as pointers
+        if (
+            dtype.kind not in _FLOAT_KINDS + _INTEGER_KINDS
+        ):  # an object array would read bytes as pointers
             raise ValueError(f"dtype {dtype} is not numeric")
 
         header_size = file.tell()
@@ -420,12 +473,12 @@ def quoted(text: str) -> str:
     return repr(text)
 
 
-def _check_like(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
+def _check_shape_and_dtype(name: str, sent: NDArray[Any], current: NDArray[Any]) -> None:
     """Raise MessageError unless an array has the shape and the kind of dtype of the global one."""
     if sent.shape != current.shape:
         message = f"array {name!r} has shape {reprlib.repr(sent.shape)}, expected {current.shape}"
         raise MessageError(message, code="wrong-size")
-    allowed_kinds = _FLOATS if current.dtype.kind in _FLOATS else _INTEGERS
+    allowed_kinds = _FLOAT_KINDS if current.dtype.kind in _FLOAT_KINDS else _INTEGER_KINDS
     if sent.dtype.kind not in allowed_kinds:
         message = f"array {name!r} has dtype {quoted(str(sent.dtype))}, expected {current.dtype}"
         raise MessageError(message, code="wrong-type")

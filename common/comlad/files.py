@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def writing(path: Path | None, key: str = "--out") -> Iterator[None]:
-    """Turn an OSError into a ConfigError that blames the option `key`."""
+    """Turn an OSError from writing to `path` into a ConfigError about the option `key`."""
     try:
         yield
     except OSError as error:
@@ -37,7 +37,10 @@ def open_synced(path: Path) -> Iterator[BinaryIO]:
 
 @contextmanager
 def replacing(path: Path) -> Iterator[BinaryIO]:
-    """Open a temporary file that atomically replaces `path` once it is flushed."""
+    """Open a temporary file that atomically replaces `path` at the end of the block.
+
+    The new file is flushed to disk first. If the block raises an exception, `path` is unchanged.
+    """
     draft = path.with_suffix(".draft")
     with open_synced(draft) as file:
         yield file
@@ -49,7 +52,7 @@ def write_file(path: Path, contents: str | bytes) -> None:
     """Write an output file atomically, creating its directory if necessary.
 
     Raises:
-        ConfigError: The file cannot be written. The error blames --out.
+        ConfigError: The file cannot be written. The error suggests a different --out.
     """
     draft = path.with_name(f"{path.name}.{os.getpid()}.draft")
     with writing(path):
@@ -72,7 +75,10 @@ def write_generated_file(path: Path, contents: str | bytes) -> None:
 
 
 def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
-    """Write a key or certificate atomically and durably, unless it is already up to date."""
+    """Write a key or a certificate atomically, unless the file already contains `data`.
+
+    The contents are flushed to disk, and the file gets the permission bits `mode`.
+    """
     if path.exists() and path.read_bytes() == data:
         return
     # mkstemp uses O_EXCL and mode 600, so a private key is never readable by other users.

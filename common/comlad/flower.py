@@ -29,7 +29,7 @@ __all__ = ["RobustStrategy"]
 # A child of Flower's logger, so that these lines appear in Flower's log.
 logger = logging.getLogger("flwr.comlad")
 
-# The upper limit of the search for the minimum number of nodes.
+# `_min_nodes` gives up its search at this number of nodes.
 _MAX_NODES = 10_000
 
 Record = TypeVar("Record")
@@ -43,7 +43,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
 
     The aggregator receives each node's parameters minus the global ones, and its result is added to
     the global model. Buffers, such as BatchNorm's running variances, use the median instead.
-    Metrics use a mean that trims f values, or the Byzantine weight, at each end.
+    Metrics use a trimmed mean, which drops the f smallest and the f largest values. With weights,
+    it drops the weight that may be Byzantine at each end.
 
     A malformed reply is rejected with a warning and counts toward f. A round with too few replies
     leaves the model unchanged.
@@ -148,7 +149,7 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """The next model, or None if it does not change, and the metrics."""
+        """Return the next model and the average metrics. The model is None if it is unchanged."""
         if self._model is None or not self._training.sampled:
             return None, None
         self._check_replies(self._training, server_round, replies)
@@ -225,14 +226,14 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         logger.warning("round %d: %s", self._round, text)
 
     def _min_nodes(self) -> int:
-        """The smallest number of nodes without a shortfall; `_MAX_NODES` if there is none."""
+        """Find the smallest number of nodes that tolerates f, or `_MAX_NODES` if none does."""
         for n in range(1, _MAX_NODES):
             if self._shortfall(n) is None:
                 return n
         return _MAX_NODES
 
     def _shortfall(self, n: int) -> str | None:
-        """The reason why n nodes are too few for f; None if they are enough."""
+        """Return a message that explains why n nodes are too few for f, or None if they suffice."""
         if self.weights is not None and self.f < 1:
             return None  # a fraction of the samples does not limit the number of nodes
         f = tolerated_count(self.f, n)

@@ -16,7 +16,7 @@ from comlad.problems import PROBLEMS, Objective, Problem
 
 __all__ = ["EXPORTED", "write_model_directory", "write_network"]
 
-# The directory that `from_pretrained` loads.
+# A run exports a Hugging Face model to this subdirectory, from which `from_pretrained` can load it.
 EXPORTED = "fine-tuned"
 
 
@@ -31,7 +31,13 @@ def write_model_directory(
 ) -> None:
     """Write a model so that `load_model` and `start_from` accept its directory.
 
-    `description` is the contents of model.json, if the model predicts labels.
+    Args:
+        directory: The directory to write to, which is created if necessary.
+        problem: The settings to record in experiment.toml.
+        objective: The objective that exports the model if it is a neural network.
+        model: The parameters, shape (Q,).
+        buffers: The buffers, such as BatchNorm's statistics, shape (B,). They may be empty.
+        description: The contents of model.json, or None if the model predicts no labels.
     """
     directory.mkdir(parents=True, exist_ok=True)
     tables = tomli_w.dumps({"problem": PROBLEMS.write(problem)})
@@ -53,8 +59,14 @@ def write_model_directory(
 def write_network(export: Path, objective: Objective, model: Vector, mode_of: Path) -> None:
     """Export a neural network in its library's format, if it has one.
 
-    Any other network is written to model.safetensors, next to the directory `export`. Files get
-    the permissions of the file `mode_of`.
+    Any other network is written to model.safetensors, next to the directory `export`. Nothing is
+    written for a model that is not a neural network.
+
+    Args:
+        export: The directory for the library's files.
+        objective: The objective that defines the network and its buffers.
+        model: The parameters, shape (Q,).
+        mode_of: An existing file, whose permissions the exported weight files get.
     """
     if objective.export(model, export):
         for weights in export.glob("*.safetensors"):  # these are created with mode 600

@@ -53,8 +53,8 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         f: The number or fraction of the clients that may be Byzantine. With `samples`, a fraction
             refers to the samples, and a number assumes that the largest clients are Byzantine.
         samples: The sample count of each client by name; unlisted clients are rejected. "steps"
-            weights each client by the first NUM_STEPS_CURRENT_ROUND that it reports, which may be
-            false. None weights all clients equally.
+            weights each client by the first NUM_STEPS_CURRENT_ROUND that it reports, which a client
+            can falsify. None weights all clients equally.
         cap: The maximum fraction of the weight for one client.
         buffers: A regular expression that matches part of each buffer's name (default: running
             means and variances).
@@ -98,8 +98,8 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
             rng=seed,
         )
 
-        # NVFlare saves the attributes that are named like the arguments in the job's JSON files,
-        # and the server rebuilds the aggregator from them. They must have built-in types.
+        # NVFlare saves each attribute that has the name of an argument to the job's JSON files, and
+        # the server rebuilds the aggregator from them. These attributes must have built-in types.
         self.aggregator = aggregation.to_table()
         self.buffers = buffers
         self.f = _to_builtin(f)
@@ -110,7 +110,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         if certified:
             self.samples = {name: int(count) for name, count in certified.items()}
 
-        self._sent: dict[str, Any] = {}  # the global model of this round
+        self._sent: dict[str, Any] = {}  # the global model that the clients got in this round
 
     def handle_event(self, event_type: str, fl_ctx: FLContext) -> None:
         """Record the model that is sent to a client, and warn if NVFlare selects a best model."""
@@ -153,7 +153,11 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         raise ConfigError("RobustAggregator requires a FedAvg workflow or recipe", code="conflict")
 
     def aggregate_model(self) -> FLModel:
-        """The next global model and the metrics; raises ConfigError if the job has no model."""
+        """Return the next global model with the averaged metrics.
+
+        Raises:
+            ConfigError: The job has no initial model.
+        """
         params = dict(self._sent)  # a skipped round must return the old model, not an empty one
         arrays = self._averaging.next_model(self._model())
         if arrays is not None:
@@ -194,7 +198,7 @@ def _arrays(params: object) -> dict[str, NDArray[Any]]:
 
 
 def _array(value: Any) -> NDArray[Any]:
-    if hasattr(value, "materialize"):  # NVFlare keeps it on disk
+    if hasattr(value, "materialize"):  # a lazy reference to an array that NVFlare keeps on disk
         value = value.materialize()
     if hasattr(value, "detach"):  # a PyTorch tensor
         if "bfloat16" in str(value.dtype):  # numpy has no such dtype

@@ -1,4 +1,9 @@
-"""Use the trained model of a run: `load_model("out/my-run").predict("new.csv").labels`."""
+"""Load the trained model of a run, and predict the labels of new samples.
+
+Examples:
+    model = load_model("out/my-run")
+    labels = model.predict("new.csv").labels
+"""
 
 import json
 import logging
@@ -25,14 +30,14 @@ __all__ = ["Model", "Prediction", "describe_model", "load_model"]
 logger = logging.getLogger(__name__)
 
 # Warn if the range of unscaled samples differs from the range in training by more than this factor.
-_MAX_FACTOR = 20
+_MAX_RANGE_RATIO = 20
 # The keys of [problem] that describe the training data, which a prediction must not depend on.
 _DATA_KEYS = {"data", "label", "owner", "standardize", "class_weights", *SampleData.DEVICE_KEYS}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Prediction:
-    """The predictions of a model for m samples.
+    """The predictions of a model for m samples and, in a classification, K classes.
 
     Args:
         labels: The predicted classes (integers, booleans or strings), or regression outputs in the
@@ -41,7 +46,7 @@ class Prediction:
         metrics: "accuracy", "balanced_accuracy", "f1" and "auc", or "r2" and "rmse". Empty unless
             every sample has a label that the model knows.
         recall: The recall of each class; empty if there are no metrics.
-        unscored: The reason why there are no metrics; empty if there are.
+        unscored: The reason why `metrics` is empty, or "" if the samples were scored.
     """
 
     labels: NDArray[Any]
@@ -57,9 +62,9 @@ class Model:
 
     Args:
         problem: The problem's settings, without its data.
-        objective: Computes the model's outputs.
-        encoding: The columns, scales and classes.
-        parameters: The final parameters, x_T.
+        objective: The objective that computes the model's outputs.
+        encoding: The columns, scales and classes with which the model was trained.
+        parameters: The flat vector of parameters after the last round.
         largest: The largest absolute input value in the run's held-out samples; None if there were
             none, or if they were standardized.
     """
@@ -121,7 +126,10 @@ class Model:
         """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
 
         The estimator takes raw rows, because standardization is folded into its coefficients. It
-        does not depend on comlad. Raises ConfigError unless the model is linear and tabular.
+        does not depend on comlad.
+
+        Raises:
+            ConfigError: The model is not linear, its data is not tabular, or it uses `unit_rows`.
         """
         from sklearn.linear_model import LinearRegression, LogisticRegression
 
@@ -132,8 +140,10 @@ class Model:
             message = "only linear models on tabular data, without unit_rows, can be converted"
             raise ConfigError(message, code="conflict")
 
+        # Fold the standardization into the coefficients. With K outputs and P features, `weights`
+        # has the shape (K, P) and `bias` has the shape (K,).
         coefficients = problem.coefficients(self.parameters, encoding.shape[0])
-        means, factors = _affine(encoding)
+        means, factors = _means_and_factors(encoding)
         weights = coefficients[:-1].T * factors
         bias = coefficients[-1] - (weights * means).sum(axis=1)
 
@@ -162,7 +172,8 @@ class Model:
 
     def _outputs(self, inputs: NDArray[Any]) -> NDArray[Any]:
         try:
-            with restoring_torch_threads(), threadpool_limits(1):  # as in the run
+            # Use one BLAS thread, as the run did, so that the rounding is the same.
+            with restoring_torch_threads(), threadpool_limits(1):
                 outputs = self.objective.outputs(self.parameters, inputs)
         except Exception as error:  # from a custom network, such as an index outside an embedding
             message = f"the model failed on these samples ({describe_exception(error)})"
@@ -175,15 +186,18 @@ class Model:
         return outputs
 
     def _warnings(self, features: NDArray[Any], inputs: NDArray[Any]) -> Iterator[str]:
-        """Warn about the raw `features` and their encoded form `inputs`."""
+        """Yield warnings if the samples seem to have different units than the training data.
+
+        `features` has the raw values, and `inputs` has the same samples after encoding.
+        """
         if far := far_columns(self.encoding, features):
             yield f"{far}: the values are far outside the training range; check the units"
         if self.largest:
-            largest = _largest(inputs)
+            largest = _largest_magnitude(inputs)
             factor = largest / self.largest
             are_images = features.ndim > 2
-            is_too_large = factor > _MAX_FACTOR
-            is_too_small = are_images and factor < 1 / _MAX_FACTOR
+            is_too_large = factor > _MAX_RANGE_RATIO
+            is_too_small = are_images and factor < 1 / _MAX_RANGE_RATIO
             if is_too_large or is_too_small:
                 yield (
                     f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
@@ -193,9 +207,12 @@ class Model:
 
 @restoring_torch_threads()
 def load_model(directory: str | Path) -> Model:
-    """Load the final model from a run directory. A Python file that defines it is executed.
+    """Load the final model from a run directory.
 
-    Raises ConfigError if the directory contains no model that predicts labels.
+    If the experiment references a Python file, such as a custom network, that file is executed.
+
+    Raises:
+        ConfigError: The directory contains no model that predicts labels, or its files disagree.
     """
     directory = Path(directory)
     description_file = directory / "model.json"
@@ -230,20 +247,24 @@ def load_model(directory: str | Path) -> Model:
 
 
 def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
-    """The contents of model.json; None if the model predicts no labels."""
+    """Build the contents of model.json, or return None if the model predicts no labels.
+
+    The file describes how raw samples are encoded. For a linear model, it also contains the weights
+    and the bias, which are taken from the final `parameters`.
+    """
     problem = prepared.experiment.problem
     encoding = prepared.data.encoding
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None
 
-    means, factors = _affine(encoding)
+    means, factors = _means_and_factors(encoding)
     classes = encoding.class_values.tolist() if encoding.classes else None
     label_scale = np.concatenate(encoding.label_scale).tolist() if encoding.label_scale else None
     deviations = encoding.scales.deviations.tolist() if encoding.scales else None
     held_out = prepared.data.held_out
     largest = None
     if held_out and not encoding.scales:
-        largest = _largest(held_out["features"])
+        largest = _largest_magnitude(held_out["features"])
 
     description = {
         "kind": PROBLEMS.kind_of(problem),
@@ -270,15 +291,16 @@ def _softmax(logits: NDArray[Any]) -> NDArray[np.float64]:
     return np.asarray(odds / odds.sum(axis=1, keepdims=True))
 
 
-def _largest(inputs: NDArray[Any]) -> float:
+def _largest_magnitude(inputs: NDArray[Any]) -> float:
     """The largest absolute value, with uint8 pixels scaled to [0, 1]."""
     largest = max(float(inputs.max()), -float(inputs.min()))
     return largest / 255 if inputs.dtype == np.uint8 else largest
 
 
-def _affine(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
+def _means_and_factors(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
     """The means and factors that encode a sample x as (x − means) × factors."""
     if encoding.scales is None:
         return np.array(0.0), np.array(1.0)
     means, deviations = encoding.scales
+    # A constant column gets the factor 1/∞ = 0.
     return means, 1 / np.where(deviations > 0, deviations, np.inf)

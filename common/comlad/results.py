@@ -60,7 +60,10 @@ def _study_rows(directories: Iterable[str | Path]) -> Iterator[dict[str, Any]]:
 
 
 def _numbers(row: Mapping[str, str]) -> dict[str, float]:
-    """Parse the numeric columns of results.csv. Labels stay strings, even "0.10" and "None"."""
+    """Parse the numeric columns of results.csv, which start at `seed` and end before `failure`.
+
+    The other columns stay strings, even if a label looks like "0.10" or "None".
+    """
     columns = list(row)
     numbers = {}
     for column in columns[columns.index("seed") : columns.index("failure")]:

@@ -2,6 +2,10 @@
 
 No generator is kept between calls, so draws do not depend on the order in which devices reply,
 restart or are simulated. Never renumber a stream or purpose: a seed must always give the same run.
+
+All generators use Philox4x64-10 (Salmon et al., SC 2011), whose output is a function of a 16-byte
+key and a counter of four 64-bit words. A device's generators share one key, and differ in the two
+highest words of the counter, which hold the purpose and the round.
 """
 
 from collections.abc import Callable
@@ -23,7 +27,7 @@ class RandomStream(IntEnum):
     AGGREGATION = 3
     DEVICE = 4
     DECODING = 5
-    INITIAL = 6  # x_0
+    INITIAL = 6  # the initial model
     EVALUATION = 7  # the samples on which the model is evaluated
     PARTICIPANTS = 8  # the devices that participate in a round
     COPIES = 9  # the honest samples that Byzantine devices also receive
@@ -31,8 +35,8 @@ class RandomStream(IntEnum):
     ROUNDING_PROBES = 11  # the model perturbations with which an audit measures rounding errors
     ROUND_ROBIN = 12  # the first coordinates of a round-robin mask
     DOWNLINK = 13  # the stochastic rounding of the model update
-    SPEEDS = 14  # [network] compute_spread
-    JITTER = 15  # [network] compute_jitter
+    SPEEDS = 14  # the devices' simulated speeds, for `network.compute_spread`
+    JITTER = 15  # the variation of simulated compute times, for `network.compute_jitter`
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
 
 
@@ -54,29 +58,38 @@ def run_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:
 
 
 def run_key(seed: int, stream: RandomStream, round: int = 0) -> bytes:
-    """The 16-byte key for which `keyed_generator` matches `run_generator`."""
+    """Derive a 16-byte key that lets a peer reproduce one generator without knowing the seed.
+
+    `keyed_generator(run_key(…))` gives the same draws as `run_generator(…)`.
+    """
     words = SeedSequence(seed, spawn_key=(stream, round)).generate_state(2, np.uint64)
     return words.astype("<u8").tobytes()
 
 
 def keyed_generator(key: bytes) -> Generator:
     """A Philox4x64-10 generator with a 16-byte key."""
-    return Generator(Philox(_key(key)))  # type: ignore[arg-type]  # numpy's stubs
+    return Generator(Philox(_cached_key(key)))  # type: ignore[arg-type]  # numpy's stubs
 
 
 def device_key(seed: int, device: int) -> bytes:
-    """A device's secret 16-byte key. The seed itself would reveal every other device's draws."""
+    """Derive a device's secret 16-byte key.
+
+    A device gets this key instead of the seed, which would reveal the draws of all other devices.
+    """
     return run_key(seed, RandomStream.DEVICE, device)
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
     """A device's generator for one purpose and round; `key` is its `device_key`."""
     counter = np.array([0, 0, purpose, round], np.uint64)
-    return Generator(Philox(_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
+    return Generator(Philox(_cached_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
 
 
 def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
-    """Reset a `device_generator` to these arguments, which is faster than creating one."""
+    """Reset `generator` in place to `device_generator(key, purpose, round)`, and return it.
+
+    This is faster than creating a new generator. `generator` must be a Philox generator.
+    """
     return restarter(generator, purpose, round)(key)
 
 
@@ -99,7 +112,7 @@ def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[b
     }
 
     def reset(key: bytes) -> Generator:
-        counter_and_key["key"] = _key(key).numbers
+        counter_and_key["key"] = _cached_key(key).numbers
         bit_generator.state = state
         return generator
 
@@ -112,7 +125,10 @@ def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:
 
 
 class _Key(ISeedSequence):
-    """A Philox key. `Philox(key=…)` would needlessly read entropy from the operating system."""
+    """A seed sequence that gives Philox a fixed key.
+
+    Passing `Philox(key=…)` instead would needlessly read entropy from the operating system.
+    """
 
     def __init__(self, key: bytes) -> None:
         self.words = np.frombuffer(key, "<u8")
@@ -122,4 +138,4 @@ class _Key(ISeedSequence):
         return self.words
 
 
-_key = lru_cache(maxsize=1024)(_Key)  # a device draws with the same key in every round
+_cached_key = lru_cache(maxsize=1024)(_Key)  # a device draws with the same key in every round

@@ -1,7 +1,7 @@
 """The named tensors of a user's model, and their positions in the model's two flat vectors.
 
-The parameters form the model x_t, shape (Q,). The buffers, such as BatchNorm's running statistics,
-form a second vector of shape (B,). Both are sorted by name.
+The parameters form one flat vector of shape (Q,). The buffers, such as BatchNorm's running
+statistics, form a second vector of shape (B,). In each vector, the tensors are ordered by name.
 """
 
 import json
@@ -19,15 +19,17 @@ from numpy.typing import NDArray
 from comlad.config import read_file
 from comlad.errors import ConfigError
 
-# The names of normalization statistics in PyTorch, Keras and Flax.
+# This regular expression matches the names of normalization statistics in PyTorch, Keras and Flax.
 BUFFERS = r"running_(mean|var)|moving_(mean|variance)|batch_stats"
-# The key of `save_tensors` in the metadata of a safetensors file.
-_METADATA = "comlad"
-_IF_CONSTANT = "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
+# `save_tensors` stores its own metadata under this key of a safetensors file's metadata.
+_METADATA_KEY = "comlad"
+_KEEP_LOCAL_HINT = (
+    "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
+)
 # The numpy dtype for each dtype of the safetensors format.
 _DTYPES = {
     "BOOL": "?",
-    "BF16": "<u2",  # numpy has no bfloat16, so `_array` converts the bits
+    "BF16": "<u2",  # numpy has no bfloat16, so `_decode_tensor` converts the bits
     "F16": "<f2",
     "F32": "<f4",
     "F64": "<f8",
@@ -47,13 +49,22 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Layout:
-    """The names and shapes of the tensors that the server and the devices share."""
+    """The names and shapes of the tensors that the server and the devices share.
+
+    Attributes:
+        parameters: Maps the name of each trainable tensor to its shape, in the vector's order.
+        buffers: Maps the name of each buffer to its shape, in the vector's order.
+        integers: Maps the name of each integer or boolean buffer to its original dtype.
+        dtype: The dtype of both vectors, "float32" or "float64".
+        frozen: A checksum of the frozen tensors, which all devices should have in common. It is
+            None if it is unknown.
+    """
 
     parameters: Shapes
     buffers: Shapes
-    integers: Mapping[str, str]  # the type of each buffer that holds integers or booleans
-    dtype: str = "float32"  # the type of both vectors, "float32" or "float64"
-    frozen: int | None = None  # a checksum of the frozen tensors, if it is known
+    integers: Mapping[str, str]
+    dtype: str = "float32"
+    frozen: int | None = None
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -78,7 +89,7 @@ class Layout:
 
 
 def _parse_shapes(table: Mapping[str, Any]) -> Shapes:
-    return {name: tuple(map(int, shape)) for name, shape in table.items()}
+    return {name: tuple(int(size) for size in shape) for name, shape in table.items()}
 
 
 def total_size(shapes: Shapes) -> int:
@@ -87,7 +98,7 @@ def total_size(shapes: Shapes) -> int:
 
 
 def views(shapes: Shapes, vector: Array) -> Iterator[tuple[str, Array]]:
-    """Yield the name of each tensor, and its part of a flat vector in the tensor's shape."""
+    """Yield the name of each tensor, and a view of its part of `vector` in the tensor's shape."""
     start = 0
     for name, shape in shapes.items():
         stop = start + prod(shape)
@@ -116,18 +127,29 @@ def is_buffer(name: str, array: Array, pattern: str = BUFFERS) -> bool:
 def save_tensors(
     path: Path, arrays: Mapping[str, Array], buffers: Collection[str], frozen: int | None
 ) -> None:
-    """Write a safetensors file whose metadata names its buffers."""
+    """Write a safetensors file from which `read_tensors` can restore the `Layout`.
+
+    Args:
+        path: The file to write.
+        arrays: The parameters and the buffers by name.
+        buffers: The names of the arrays that are buffers.
+        frozen: The checksum of the frozen tensors, or None if it is unknown.
+    """
     from safetensors.numpy import save
 
     metadata = json.dumps({"buffers": sorted(buffers), "frozen": frozen})
     contiguous = {name: np.array(array, order="C") for name, array in arrays.items()}
-    path.write_bytes(save(contiguous, {_METADATA: metadata}))
+    path.write_bytes(save(contiguous, {_METADATA_KEY: metadata}))
 
 
 def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
-    """Read a safetensors file. Unless `save_tensors` wrote it, `is_buffer` selects the buffers.
+    """Read a safetensors file, and return its layout and its arrays by name.
 
-    Raises ConfigError if the file is unreadable, has no parameters, or has non-finite values.
+    A file from `save_tensors` lists its buffers. For any other file, `is_buffer` selects them.
+
+    Raises:
+        ConfigError: The file is unreadable, has no parameters, or has values that are not finite or
+            that the flat vectors cannot represent.
     """
     arrays, metadata = _read_safetensors(path)
     default_buffers = [name for name, array in arrays.items() if is_buffer(name, array)]
@@ -143,7 +165,7 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
     for name, integer_dtype in integers.items():
         round_trip = arrays[name].astype(dtype).astype(integer_dtype)
         if (round_trip != arrays[name]).any():
-            message = f"tensor {name!r} has integers that {dtype} cannot hold; {_IF_CONSTANT}"
+            message = f"tensor {name!r} has integers that {dtype} cannot hold; {_KEEP_LOCAL_HINT}"
             raise ConfigError(message, code="wrong-type")
 
     layout = Layout(parameters, buffers, integers, dtype=dtype.name, frozen=metadata.get("frozen"))
@@ -157,13 +179,13 @@ def _read_safetensors(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
 
     try:
         tensors = deserialize(read_file(path))  # type: ignore[no-untyped-call]
-        arrays = {name: _array(name, tensor) for name, tensor in sorted(tensors)}
+        arrays = {name: _decode_tensor(name, tensor) for name, tensor in sorted(tensors)}
         with safe_open(path, "numpy") as file:
             file_metadata = file.metadata() or {}
     except SafetensorError as error:
         message = f"{path} is not a safetensors file ({error}); create it with comlad.save_initial"
         raise ConfigError(message, code="unreadable") from error
-    return arrays, json.loads(file_metadata.get(_METADATA, "{}"))
+    return arrays, json.loads(file_metadata.get(_METADATA_KEY, "{}"))
 
 
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
@@ -197,7 +219,9 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
     """Convert numbers, a tensor or a list of tensors to an array that may share their memory.
 
     The result is float32 for float32 input and for half-precision tensors, and otherwise float64.
-    `name` identifies the argument in errors.
+
+    Raises:
+        ConfigError: The values are not numbers. The error calls the argument `name`.
     """
     try:
         if _first_tensor(values) is not None:
@@ -215,7 +239,11 @@ def to_array(name: str, values: Any) -> NDArray[np.floating]:
 
 
 def to_type_of(original: object, array: NDArray[Any]) -> Any:
-    """If `original` holds tensors, convert the array to their device and floating-point dtype."""
+    """Convert a result back to a PyTorch tensor if the input `original` consisted of tensors.
+
+    The tensor is on the device of the input, and has its dtype if that is a floating-point type.
+    For any other input, `array` is returned unchanged.
+    """
     tensor = _first_tensor(original)
     if tensor is None:
         return array
@@ -231,16 +259,16 @@ def _first_tensor(values: object) -> Any:
     return next((item for item in items if is_torch(item)), None)
 
 
-def _array(name: str, tensor: Mapping[str, Any]) -> Array:
+def _decode_tensor(name: str, tensor: Mapping[str, Any]) -> Array:
     """Convert one entry of safetensors' `deserialize` to an array of finite values."""
     kind = tensor["dtype"]
     if kind not in _DTYPES:
         message = f"tensor {name!r} has the type {kind}, which cannot be trained; use float32"
         raise ConfigError(message, code="wrong-type")
     array = np.frombuffer(tensor["data"], _DTYPES[kind])
-    if kind == "BF16":  # the upper half of a float32
+    if kind == "BF16":  # a bfloat16 consists of the upper 16 bits of a float32
         array = (array.astype(np.uint32) << 16).view(np.float32)
     if not np.isfinite(array).all():
-        message = f"tensor {name!r} contains NaN or infinity; {_IF_CONSTANT}"
+        message = f"tensor {name!r} contains NaN or infinity; {_KEEP_LOCAL_HINT}"
         raise ConfigError(message, code="not-finite")
     return array.reshape(tensor["shape"])
