@@ -169,7 +169,9 @@ def _key_advice(
         is_same_table = table != "" and target_table == table
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
-            if local_keys:
+            if local_keys and "text" in alias:
+                advice[old] = alias["text"]
+            elif local_keys:
                 advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
             elif settings and target in settings:
                 advice[old] = f"use --set {settings[target]}=VALUE"
