@@ -27,6 +27,7 @@ TABLES: dict[str, Any] = {
         "count": 12,
         "byzantine": [*BYZANTINE],
         "quorum": len(HONEST),  # so a round waits for every honest device, however slow
+        "missing": "fault",  # otherwise five absent attackers of twelve would pause the run
         "deadline_s": 1.0,
         "repeats": 1000,
     },

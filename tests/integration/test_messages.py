@@ -17,7 +17,8 @@ BYZANTINE = 2
 EXPERIMENT: dict[str, Any] = {
     "name": "messages",
     "rounds": 3,
-    "devices": {"count": 3, "byzantine": [BYZANTINE], "deadline_s": PATIENCE_S},
+    # With only three devices, the run continues without the attacker only if that lowers f.
+    "devices": {"count": 3, "byzantine": [BYZANTINE], "deadline_s": PATIENCE_S, "missing": "fault"},
     "problem": {"kind": "linear-regression", "dimension": Q},
     "compressor": {"kind": "random-sparsification", "keep": 2},
     "attack": {"command": ["by-hand"]},

@@ -32,10 +32,10 @@ from safetensors.numpy import load_file
 from training_script import data_of, evaluate, new_model, train
 
 import comlad
+from comlad.coordinator import Devices, draw_participants
 from comlad.errors import ComladError, MessageError
 from comlad.experiment import prepare, read_experiment
-from comlad.rounds import Devices, Replies
-from comlad.rounds._devices import draw_participants
+from comlad.rounds import Replies
 from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_device.script import ScriptError, ScriptProcess
 from comlad_lab.view.track import track_run
