@@ -42,8 +42,8 @@ from comlad.rng import RandomStream, run_generator
 
 _Arrays = Mapping[str, NDArray[np.generic]]
 
-# From this number of coordinates on, a matrix costs more time and memory than it saves.
-_LONG = 2**18
+# Vectors with at least this many coordinates are aggregated in blocks if possible, not as a matrix.
+_MIN_LONG_WIDTH = 2**18
 # Payloads with more than this fraction of the coordinates are aggregated faster as a matrix.
 _MAX_DENSITY = 0.1
 
@@ -173,7 +173,7 @@ def round_aggregator(
             return _MaskAggregator(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
-    if dense.width >= _LONG and aggregation.reads_rows:
+    if dense.width >= _MIN_LONG_WIDTH and aggregation.reads_rows:
         return _BlockAggregator(**settings)
     return dense
 
@@ -318,7 +318,7 @@ class _Matrix:
     def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
         self._rows = {device: row for row, device in enumerate(devices)}
         self._matrix: Any
-        if width < _LONG:
+        if width < _MIN_LONG_WIDTH:
             self._matrix = np.empty((len(devices), width), dtype)
         else:  # it may be spooled to a file
             memory = reserve(len(devices) * width * dtype.itemsize)

@@ -42,7 +42,7 @@ MAX_UPDATES = 256
 # An upper bound on the bytes that an update adds to a message in addition to its payload.
 _FRAMING_BYTES = 32
 # Differences are clipped to this magnitude, so that w stays finite even if x diverges.
-_LARGEST = 1e30
+_MAX_DIFFERENCE = 1e30
 # Rounds between two checksums of w. A checksum takes longer than decoding a sparse update.
 _CHECKSUM_EVERY = 16
 # The fields of `ModelUpdate` that a snapshot stores as arrays of bytes.
@@ -119,11 +119,14 @@ class ModelUpdate(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SentModel:
-    """The devices' copy of the model, which is the state of a compressed downlink."""
+    """The devices' copy of the model, which is the state of a compressed downlink.
+
+    It keeps only as many `updates` as take fewer bytes than the whole model.
+    """
 
     model: Vector  # w, with the type of x and shape (Q,)
     id: int  # 64 bits of a SHA-256 chain over x_0 and all updates
-    updates: tuple[ModelUpdate, ...] = ()  # the latest, oldest first; together shorter than w
+    updates: tuple[ModelUpdate, ...] = ()  # the most recent updates, oldest first
 
     @classmethod
     def first(cls, model: Vector) -> "SentModel":
@@ -204,7 +207,7 @@ class DownlinkStage:
     ) -> tuple[Vector, int | None]:
         """The model at which devices compute, and a checksum if they should verify their copy."""
         if sent is not None:
-            is_due = round % _CHECKSUM_EVERY == 1
+            is_due = round % _CHECKSUM_EVERY == 1  # round 1 is the first to have an update
             checksum = model_checksum(sent.model) if is_due else None
             return sent.model, checksum
 
@@ -245,7 +248,7 @@ class DownlinkStage:
             np.subtract(new_model, sent.model, out=difference)
         else:
             difference = new_model[indices] - sent.model[indices]
-        difference.clip(-_LARGEST, _LARGEST, out=difference)
+        difference.clip(-_MAX_DIFFERENCE, _MAX_DIFFERENCE, out=difference)
 
         quantized = self.settings.quantizer.compress(difference, draws)
         change = Payload(

@@ -29,7 +29,7 @@ LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 # The size of the sample count that follows the index bytes of a weighted update.
 SAMPLES_TRAILER_BYTES = 8
 # From this number of parameters on, computing only the coordinates that are sent saves time.
-_LARGE = 2**14
+_MIN_LAZY_DIMENSION = 2**14
 
 
 class SiteEvaluator(Protocol):
@@ -111,7 +111,7 @@ class LocalUpdate:
         """An equivalent stage that computes only the coordinates that are read, if it is faster."""
         can_defer = (
             type(self) is LocalUpdate
-            and self.objective.dimension >= _LARGE
+            and self.objective.dimension >= _MIN_LAZY_DIMENSION
             and self.minibatches.size is None
             and not len(self.objective.initial_buffers())
             and has_shortcut(type(self.objective), "gradients", "gradients_at")

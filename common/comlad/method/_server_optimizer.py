@@ -55,6 +55,7 @@ class ServerOptimizer:
         old = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
         is_copy = rounded is not aggregate
+        # Only these exact types support `out`; a custom subclass may override `__call__`.
         if (may_overwrite or is_copy) and (type(step) is Sgd or type(step) is Adam):
             new, new_state = step(old, rounded, round, state, out=rounded)
         else:
@@ -62,8 +63,9 @@ class ServerOptimizer:
             new = new.astype(model.dtype, copy=False)
 
         norm = _distance(old, new)
-        is_model_finite = isfinite(norm) or is_finite(new)  # a finite norm saves a pass
-        if not is_model_finite or not all(is_finite(array) for array in new_state.values()):
+        is_model_finite = isfinite(norm) or is_finite(new)  # a finite norm implies a finite model
+        is_state_finite = all(is_finite(array) for array in new_state.values())
+        if not (is_model_finite and is_state_finite):
             return Skipped("the new model or the server optimizer's state would not be finite")
 
         if columns is None:

@@ -13,8 +13,10 @@ from comlad.steps import blocks
 
 # The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
 # temporary arrays small compared with the model.
-_BLOCK = 2**16
-_WIDTH = 2**18
+_BLOCK_VALUES = 2**16
+_BLOCK_WIDTH = 2**18
+# An aggregate is kept in sparse form if at most this fraction of its coordinates can be nonzero.
+_MAX_NONZERO_FRACTION = 1 / 8
 
 
 class SparseVector(NamedTuple):
@@ -29,7 +31,7 @@ def aggregate_blocks(
 ) -> Iterator[tuple[int, NDArray[np.float64]]]:
     """Yield the first coordinate and the aggregate of each block."""
     value_count = sum(len(vector.indices) for vector in vectors)
-    block_count = 1 + max(value_count // _BLOCK, dimension // _WIDTH)
+    block_count = 1 + max(value_count // _BLOCK_VALUES, dimension // _BLOCK_WIDTH)
     bounds = np.linspace(0, dimension, block_count + 1).astype(int).tolist()
     # For each vector, the positions of the block boundaries in its indices.
     all_offsets = [np.searchsorted(vector.indices, bounds) for vector in vectors]
@@ -56,10 +58,10 @@ def aggregate_blocks(
 
 def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
     """Return True if the aggregate is so long and sparse that `nonzero` saves time."""
-    if dimension < _WIDTH:
+    if dimension < _BLOCK_WIDTH:
         return False
     value_count = sum(len(vector.indices) for vector in vectors)
-    return value_count <= dimension / 8
+    return value_count <= _MAX_NONZERO_FRACTION * dimension
 
 
 def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:

@@ -31,7 +31,7 @@ _SYNTHETIC_SAMPLES = 16
 # An odd number of coordinates, so that the tail after the full SIMD registers is covered too.
 _PROBED_COORDINATES = 1023
 # To save memory, a longer model repeats its values, and only a part of its gradient is computed.
-_LONG = 2**19 - 1
+_MAX_DISTINCT_VALUES = 2**19 - 1
 _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas": "FlexiBLAS"}
 
 
@@ -80,7 +80,9 @@ class ArithmeticProbe:
             sampled = cast("FiniteSumObjective", objective)
             first_samples = np.arange(min(batch_size, sampled.sizes[subset]))
             return sampled.sampled_gradients(model, subsets, [first_samples])
-        if len(model) > _LONG and has_shortcut(type(objective), "gradients", "gradients_at"):
+        if len(model) > _MAX_DISTINCT_VALUES and has_shortcut(
+            type(objective), "gradients", "gradients_at"
+        ):
             partial = cast("PartialObjective", objective)
             return partial.gradients_at(model, subsets, np.arange(_PROBED_COORDINATES))
         return objective.gradients(model, subsets)
@@ -126,7 +128,7 @@ def _fixed_model(objective: Objective) -> NDArray[Any]:
 
     x_0 is unsuitable: it is often 0, and products with 0 are exact on every host.
     """
-    values = _fixed_numbers(min(objective.dimension, _LONG))
+    values = _fixed_numbers(min(objective.dimension, _MAX_DISTINCT_VALUES))
     values -= 0.5
     values /= math.sqrt(objective.dimension)
     return np.resize(values.astype(objective.dtype, copy=False), objective.dimension)

@@ -24,7 +24,7 @@ from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | Payload | None
 Payloads = list[Payload | None]  # by slot; None if a device sends no reply
-_FINAL = (Payload, type(None))  # the types of the messages that need no compression
+_READY_TO_SEND = (Payload, type(None))  # the types of the messages that need no compression
 
 
 class Interceptor:
@@ -100,7 +100,7 @@ class DeviceGroup:
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
         vector_slots = [
-            slot for slot, message in enumerate(messages) if not isinstance(message, _FINAL)
+            slot for slot, message in enumerate(messages) if not isinstance(message, _READY_TO_SEND)
         ]
         for compressor in self.method.possible_compressors:
             slots = [slot for slot in vector_slots if compressors[slot] is compressor]
@@ -153,6 +153,7 @@ def run_devices(
     estimator = method.estimator
     gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
     if assignment.max_staleness and assignment.last_accepted is not None:
+        # In an asynchronous run, a momentum decays once per round rather than once per reply.
         for gradient, accepted in zip(gradients, assignment.last_accepted, strict=True):
             if accepted.next_round:
                 accepted_round = accepted.next_round - 1
@@ -169,7 +170,7 @@ def run_devices(
 
     residuals = list(interceptor.updates(updates))
     for slot, message in enumerate(residuals):
-        if not isinstance(message, _FINAL):
+        if not isinstance(message, _READY_TO_SEND):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
 
     return DeviceRound(

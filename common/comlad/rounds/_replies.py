@@ -24,7 +24,7 @@ from comlad.rounds._updates import open_updates
 Reply = tuple[int, Buffer, bytes]
 
 # The number of values that are decoded or checked at a time, which bounds temporary memory.
-_BLOCK = 2**20
+_BLOCK_VALUES = 2**20
 
 
 class Replies:
@@ -100,7 +100,7 @@ class Replies:
             except Exception as error:
                 errors[position] = error
 
-        batch_size = max(_BLOCK // self.method.width, 1)
+        batch_size = max(_BLOCK_VALUES // self.method.width, 1)
         for group in by_compressor.values():
             for start in range(0, len(group), batch_size):
                 batch = dict(group[start : start + batch_size])
@@ -201,8 +201,8 @@ def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:
 @np.errstate(over="ignore", invalid="ignore")
 def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
     """Raise MessageError unless all values are finite in the type that the aggregator uses."""
-    for start in range(0, len(values), _BLOCK):
-        block = values[start : start + _BLOCK]
+    for start in range(0, len(values), _BLOCK_VALUES):
+        block = values[start : start + _BLOCK_VALUES]
         if block.itemsize > dtype.itemsize:
             block = block.astype(dtype)
         if not is_finite(block):

@@ -46,9 +46,9 @@ NO_STATE = DeviceState({}, {})
 
 # A device keeps the state after its latest reply and those before the last two rounds, because the
 # server may send round r + 1 before it announces a checkpoint of round r.
-_NEWEST = 3
+_RECENT_STATES = 3
 # An honest server keeps two. A hostile one could fill memory and disk by announcing every round.
-_MOST_CHECKPOINTS = 4
+_MAX_CHECKPOINTS = 4
 
 # By device id; devices without state are omitted.
 DeviceStates = Mapping[int, DeviceState]
@@ -158,7 +158,7 @@ class StateHistory:
         `before` comes from `states_before`. `checkpoints` are the rounds from which the server can
         resume. `payloads` are required if the replies identify the states.
         """
-        checkpoints = sorted(checkpoints)[-_MOST_CHECKPOINTS:]
+        checkpoints = sorted(checkpoints)[-_MAX_CHECKPOINTS:]
         replies = {}
         if layout.is_identified_by_reply:
             replies = {
@@ -291,7 +291,7 @@ def _needed_entries(
     # An asynchronous reply may still have been in transit at a checkpoint.
     per_checkpoint = 2 if is_asynchronous else 1
     rounds = list(entries)
-    needed = set(rounds[-_NEWEST:])
+    needed = set(rounds[-_RECENT_STATES:])
     for checkpoint in checkpoints:
         earlier = [round for round in rounds if round <= checkpoint]
         needed.update(earlier[-per_checkpoint:])

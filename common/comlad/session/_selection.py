@@ -15,21 +15,21 @@ class Best(NamedTuple):
     value: float  # of the metric that selected it
     model: Vector
     buffers: Vector
-    by_device: Mapping[int, float]  # the reports of this metric; empty for a metric of the server
-    expected: frozenset[int] = frozenset()  # as in `SiteEvaluation`
+    by_device: Mapping[int, float]  # each device's value; empty if the server computed the metric
+    expected: frozenset[int] = frozenset()  # the devices that were expected to report
 
 
 class Selection(NamedTuple):
-    """The state of model selection; `stale` counts the evaluations since the best model."""
+    """The state of model selection. Every change returns a new object."""
 
     settings: Evaluation
     best: Best | None = None
-    stale: int = 0
+    unimproved: int = 0  # the number of evaluations since the best model
 
     @property
     def should_stop(self) -> bool:
         """True if `patience` evaluations in a row have not improved on the best model."""
-        return self.settings.patience is not None and self.stale >= self.settings.patience
+        return self.settings.patience is not None and self.unimproved >= self.settings.patience
 
     def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
         """Forget the best model if it comes from a discarded round."""
@@ -46,7 +46,7 @@ class Selection(NamedTuple):
             return self
         value = metrics[name]
         if value is None:  # not finite
-            return self._replace(stale=self.stale + 1)
+            return self._replace(unimproved=self.unimproved + 1)
 
         candidate = Best(
             rounds=state.round, value=value, model=state.model, buffers=state.buffers, by_device={}
@@ -94,15 +94,15 @@ class Selection(NamedTuple):
         return self._consider(candidate, change)
 
     def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
-        """Keep the better model. `change` defaults to the candidate's value minus the best one."""
+        """Keep the better model. By default, `change` is `candidate.value - best.value`."""
         if self.best is not None:
             if change is None:
                 change = candidate.value - self.best.value
             improvement = change if self.settings.maximize else -change
             min_improvement = self.settings.min_delta or 0
             if improvement <= min_improvement:
-                return self._replace(stale=self.stale + 1)
-        return self._replace(best=candidate, stale=0)
+                return self._replace(unimproved=self.unimproved + 1)
+        return self._replace(best=candidate, unimproved=0)
 
     def summary(self) -> dict[str, Any]:
         """The key `best` of summary.json; empty if there is no best model."""
@@ -118,7 +118,7 @@ class Selection(NamedTuple):
         if best is None:
             return HookState({}, {})
         values = (best.rounds, best.value, list(best.by_device.items()), sorted(best.expected))
-        saved = {"goal": self._goal, "stale": self.stale, "best": values}
+        saved = {"goal": self._goal, "stale": self.unimproved, "best": values}
         return HookState(saved, {"model": best.model, "buffers": best.buffers})
 
     def restored(self, saved: HookState | None) -> "Selection":
@@ -134,7 +134,7 @@ class Selection(NamedTuple):
             by_device=dict(by_device),
             expected=frozenset(expected),
         )
-        return self._replace(best=best, stale=saved.values["stale"])
+        return self._replace(best=best, unimproved=saved.values["stale"])
 
     @property
     def _goal(self) -> list[object]:

@@ -30,17 +30,28 @@ Observer = Callable[[Assignment, Sequence[Payload | None]], object]
 
 @dataclass(eq=False)
 class SimulatedDevices:
-    """Runs all N devices; see `Simulation` for `observe`, and `ArrivalSource` for `local_steps`."""
+    """Runs all N devices, and keeps their states and their replies in transit.
+
+    Args:
+        group: The devices, including the attack.
+        coordinator: Is told when a device recovers its state.
+        attackers: The devices that are Byzantine in every round.
+        states: The devices' states after their last accepted replies.
+        committed: Keeps the private states for audits; None if audits do not need them.
+        observe: Called with each assignment that devices compute, and their payloads.
+        local_steps: Given a round, returns the step count of each device that stops early.
+    """
 
     group: DeviceGroup
     coordinator: Coordinator
-    attackers: frozenset[int]  # the devices that are Byzantine in every round
-    states: DeviceStates  # after the last accepted replies
-    committed: CommittedStates | None  # None unless audits need the private states
+    attackers: frozenset[int]
+    states: DeviceStates
+    committed: CommittedStates | None
     observe: Observer
     local_steps: Callable[[int], Mapping[int, int]]
 
     def __post_init__(self) -> None:
+        # The attackers whose attack reads the honest updates.
         self.omniscient: frozenset[int] = frozenset()
         if is_omniscient(self.group):
             self.omniscient = self.attackers
@@ -48,8 +59,8 @@ class SimulatedDevices:
         self.remote: frozenset[int] = frozenset()
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.declined: set[int] = set()  # the scripts that skipped their latest round
-        self.metrics: dict[int, Mapping[str, float]] = {}  # to report with these replies
-        self.after: dict[int, DeviceState] = {}  # the states if these replies are accepted
+        self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
+        self.after: dict[int, DeviceState] = {}  # valid if the computed replies are accepted
         # Maps a remote omniscient attacker to the states of the honest devices that it simulates.
         self.simulated_by: dict[int, DeviceStates] = {}
 
@@ -77,6 +88,7 @@ class SimulatedDevices:
                 missing=missing,
                 earlier_rounds=cohort.earlier_rounds,
             )
+            # `new_states` omits the pending devices, which keep their current states.
             self.states = {**self.states, **new_states} if pending else new_states
 
     def advance_remote_attacks(self, busy: Collection[int]) -> None:
@@ -86,7 +98,7 @@ class SimulatedDevices:
             self.states = {**self.states, device: state}
 
     def keep_replies(self, devices: Collection[int]) -> None:
-        """Drop the computed replies of all other devices."""
+        """Keep the computed replies of these devices, and drop the rest."""
         self.payloads = {
             device: self.payloads[device] for device in devices if device in self.payloads
         }

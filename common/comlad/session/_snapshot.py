@@ -36,18 +36,24 @@ class Snapshot:
     Random generators are not saved, because their draws depend only on the seed and the round.
 
     Args:
-        arrays: Arrays by path: "model", "buffers", "aggregate", "last_accepted" (rows of device id,
-            next round and checksum), "samples" (rows of device id and count), "STAGE/NAME" for the
-            aggregator, step and downlink, "estimators/DEVICE/NAME", "hooks/HOOK/NAME",
-            "cache/DEVICE/FIELD" with the fields of `CachedUpdate`, "discarded", and "rejected"
-            (see `UpdateCache`). In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of
-            `DeviceState`, and "busy/ROUND/NAME" for the plans that busy devices were sent. A
-            simulated clock adds "delta_base".
+        round: t, the number of closed rounds.
+        arrays: Maps paths to arrays. Every run may have these paths:
+
+            - "model", "buffers", "aggregate" and "discarded", as in `ServerState`.
+            - "last_accepted", with rows of device id, next round and checksum.
+            - "samples", with rows of device id and sample count.
+            - "STAGE/NAME" for the state of the aggregator, the step and the downlink.
+            - "estimators/DEVICE/NAME" and "hooks/HOOK/NAME".
+            - "cache/DEVICE/FIELD" and "rejected", as in `CachedUpdate` and `UpdateCache`.
+
+            In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of `DeviceState`, and
+            "busy/ROUND/NAME" for the plans that busy devices were sent. A simulated clock adds
+            "delta_base".
         summary: JSON values: the "initial" metrics, the "totals", the values of the "hooks", and
             the state of a simulated "clock".
     """
 
-    round: int  # t, the number of closed rounds
+    round: int
     arrays: _Arrays
     summary: Mapping[str, Any] = field(default_factory=dict)
 
@@ -105,7 +111,7 @@ class Snapshot:
             message = f"the saved model has {len(buffers)} buffer values instead of {count}"
             raise ConfigError(message, code="mismatch")
 
-        estimators = _group(self._under("estimators"))
+        estimators = _group(self._arrays_in("estimators"))
         last_accepted = {
             device: LastAccepted(next_round, checksum)
             for device, next_round, checksum in self.arrays["last_accepted"].tolist()
@@ -117,9 +123,9 @@ class Snapshot:
             estimator_states={int(device): state for device, state in estimators.items()},
             last_accepted=last_accepted,
             aggregate=self.arrays.get("aggregate"),
-            aggregator_state=self._under("aggregator"),
-            step_state=self._under("step"),
-            sent=method.downlink.start(model, self._under("downlink")),
+            aggregator_state=self._arrays_in("aggregator"),
+            step_state=self._arrays_in("step"),
+            sent=method.downlink.start(model, self._arrays_in("downlink")),
             cache=self._cache(),
             buffers=buffers,
             discarded=discarded,
@@ -127,7 +133,7 @@ class Snapshot:
 
     def _cache(self) -> UpdateCache:
         updates = {}
-        for device, saved in _group(self._under("cache")).items():
+        for device, saved in _group(self._arrays_in("cache")).items():
             updates[int(device)] = CachedUpdate(
                 round=int(saved["round"][0]),
                 values=saved["values"],
@@ -170,7 +176,7 @@ class Snapshot:
 
     def busy_plans(self) -> dict[int, RoundPlan]:
         """The plans that busy devices were sent, by round."""
-        saved = _group(self._under("busy"))
+        saved = _group(self._arrays_in("busy"))
         return {int(round): plan_from_arrays(arrays) for round, arrays in saved.items()}
 
     def absent(self) -> set[int]:
@@ -188,14 +194,14 @@ class Snapshot:
     def hook_states(self) -> dict[str, HookState]:
         """The saved state of each hook, by name."""
         return {
-            name: HookState(values, self._under(f"hooks/{name}"))
+            name: HookState(values, self._arrays_in(f"hooks/{name}"))
             for name, values in self.summary["hooks"].items()
         }
 
     def device_states(self) -> DeviceStates:
         """The devices' states; empty if the devices ran in different processes."""
         states = {}
-        for device, arrays in _group(self._under("devices")).items():
+        for device, arrays in _group(self._arrays_in("devices")).items():
             fields = _group(arrays)
             states[int(device)] = DeviceState(
                 estimator=fields.get("estimator", {}),
@@ -204,8 +210,8 @@ class Snapshot:
             )
         return states
 
-    def _under(self, folder: str) -> _Arrays:
-        """The arrays in a folder, by their path relative to it."""
+    def _arrays_in(self, folder: str) -> _Arrays:
+        """The arrays in a folder, keyed by their paths relative to that folder."""
         prefix = f"{folder}/"
         return {
             path.removeprefix(prefix): array

@@ -34,12 +34,14 @@ _TYPES: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
     dataset_pb2.ELEMENT_TYPE_UINT8: np.dtype("u1"),
 }
 _CODES = {dtype: code for code, dtype in _TYPES.items()}
-_FRAMING = 256  # an upper bound on the bytes for the name, type and shape of a state vector
-_CHUNK_FRAMING = 64  # an upper bound on the bytes around the data of a StateChunk
+_VECTOR_FRAMING_BYTES = (
+    256  # an upper bound on the bytes for the name, type and shape of a state vector
+)
+_CHUNK_FRAMING_BYTES = 64  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
 # encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
-_PER_SUBSET = ("sizes", "scales")
-_RUN_CODED = range(2**8, 2**24)
+_PER_SUBSET_ARRAYS = ("sizes", "scales")
+_RUN_CODED_LENGTHS = range(2**8, 2**24)
 
 
 class DatasetDigest(NamedTuple):
@@ -78,9 +80,10 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
             raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
         head = dataset_pb2.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
 
-        if name in _PER_SUBSET and array.ndim == 1 and len(array) in _RUN_CODED:
+        if name in _PER_SUBSET_ARRAYS and array.ndim == 1 and len(array) in _RUN_CODED_LENGTHS:
             changes = np.flatnonzero(array[1:] != array[:-1])
-            if len(changes) < len(array) // 4:
+            has_long_runs = len(changes) < len(array) // 4
+            if has_long_runs:
                 run_ends = [*changes.tolist(), len(array) - 1]  # the last index of each run
                 run_lengths = [end - previous for previous, end in pairwise([-1, *run_ends])]
                 head.run_lengths.extend(run_lengths)
@@ -147,7 +150,7 @@ def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
 
 def estimator_state_bound(width: int, vectors: int) -> int:
     """The maximum size in bytes of a serialized state with this many vectors."""
-    return vectors * (8 * width + _FRAMING)
+    return vectors * (8 * width + _VECTOR_FRAMING_BYTES)
 
 
 def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float64) -> StateVectors:
@@ -186,7 +189,7 @@ def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[
 
 def parse_state_chunk(data: bytes) -> pb.StateChunk:
     """Parse a StateChunk; raises MessageError if it is too large or malformed."""
-    return parse_event(data, "state_chunk", STATE_CHUNK_BYTES + _CHUNK_FRAMING).state_chunk
+    return parse_event(data, "state_chunk", STATE_CHUNK_BYTES + _CHUNK_FRAMING_BYTES).state_chunk
 
 
 def count_state_message(
@@ -214,7 +217,9 @@ def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
     try:
         values = np.frombuffer(data, dtype)
         if runs := array.run_lengths:
-            is_allowed = has_runs and array.name in _PER_SUBSET and sum(runs) in _RUN_CODED
+            is_allowed = (
+                has_runs and array.name in _PER_SUBSET_ARRAYS and sum(runs) in _RUN_CODED_LENGTHS
+            )
             if not is_allowed or len(runs) != len(values):
                 raise ValueError("invalid run lengths")
             values = values.repeat(runs)

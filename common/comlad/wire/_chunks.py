@@ -14,7 +14,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MIN_CHUNK_BYTES, field_number, read_varint, split_field, too_large
 
 # For smaller chunks, copying the data is faster than locating it.
-_VIEWED_BYTES = 2**17
+_MIN_VIEWED_BYTES = 2**17
 _ALIGNMENT = 8  # the size of the widest number in a message
 
 _Stream = tuple[int, ...]
@@ -34,7 +34,7 @@ Chunk = pb.Chunk | ChunkView
 
 def view_chunk(message: Buffer, field: int) -> ChunkView | None:
     """A view of the Chunk in `field`, if that is the only field of a large message."""
-    if len(message) < _VIEWED_BYTES or field_number(message[0]) != field:
+    if len(message) < _MIN_VIEWED_BYTES or field_number(message[0]) != field:
         return None
 
     try:
@@ -101,7 +101,7 @@ class StrayError(MessageError):
     """A message that is not a reply to the open plan. The device can still send its reply."""
 
 
-def not_open(name: str, actual: int, expected: int) -> StrayError:
+def stray_reply_error(name: str, actual: int, expected: int) -> StrayError:
     """The error for a reply to a "round" or a "plan" other than the expected one."""
     message = f"the reply is for {name} {actual}, but {name} {expected} is open"
     if name == "plan" or actual < expected:
@@ -143,7 +143,7 @@ class Uploads:
             self.dropped_bytes[stream] += max(size, MIN_CHUNK_BYTES)
             return None
         if is_stray:
-            raise not_open("plan", chunk.plan_id, plan_id)
+            raise stray_reply_error("plan", chunk.plan_id, plan_id)
 
         assembly = self._assemblies.pop(stream, None)
         if assembly is None:

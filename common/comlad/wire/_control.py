@@ -30,8 +30,9 @@ _MAX_SCALE = 1e100
 _SHA256_BYTES = 32
 _MAX_METRICS = 32
 _MAX_NAME_BYTES = 64
-# An upper bound on the bytes per device in a Report.
-_DEVICE_BYTES = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
+# An upper bound on the bytes per device in a Report. A metric needs its name, a float64 value and
+# their tags and lengths; a device also needs its slot and the tag and length of its part.
+_REPORT_BYTES_PER_DEVICE = _MAX_METRICS * (_MAX_NAME_BYTES + 13) + 12
 
 
 class ReadyClaims(NamedTuple):
@@ -88,7 +89,8 @@ def parse_join(
         highest_id = identity.ranges[-1][-1]
         if highest_id < device_count:
             return tuple(chain.from_iterable(identity.ranges))
-        # All ids might not fit in memory, and this one suffices for the error below.
+        # The certificate may list too many ids to fit in memory. The highest id suffices to
+        # trigger the error below.
         devices = (highest_id,)
 
     if not devices or len(set(devices)) != len(devices):
@@ -222,6 +224,7 @@ def encode_checkpoints(rounds: Iterable[int]) -> bytes:
 
 
 def encode_finished(rounds: int) -> bytes:
+    """Serialize the announcement that the run has ended after this many rounds."""
     return pb.TrainResponse(finished=pb.Finished(rounds=rounds)).SerializeToString()
 
 
@@ -265,7 +268,7 @@ def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
 
 def report_bound(devices: int) -> int:
     """The maximum size in bytes of a Report from a process with this many devices."""
-    return _DEVICE_BYTES * devices + 16
+    return _REPORT_BYTES_PER_DEVICE * devices + 16
 
 
 def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:

@@ -25,7 +25,7 @@ SMALL_CHUNK_BYTES = 2**16
 LARGE_CHUNK_BYTES = 2**20
 # The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
 MIN_CHUNK_BYTES = 2**14
-# Chunks grow only as far as a message still has this many.
+# The chunk size grows with the message size, so that a large message has about this many chunks.
 _CHUNKS_PER_MESSAGE = 64
 # Below this mean size, joining the pieces is faster than searching them for every chunk.
 _SHORT_PIECE_BYTES = 2**10
@@ -173,6 +173,7 @@ def varint_sizes(numbers: ArrayLike) -> NDArray[np.intp]:
 
 
 def total_size(pieces: Iterable[Buffer]) -> int:
+    """The size in bytes of the concatenated pieces."""
     return sum(map(len, pieces))
 
 

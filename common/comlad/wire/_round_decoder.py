@@ -46,6 +46,8 @@ _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
 _CHUNK_FIELD = pb.TrainResponse.CHUNK_FIELD_NUMBER
 # Enough for the tags and lengths of a Round and its model.
 _HEAD_BYTES = 12
+# An upper bound on the bytes of one device's slot, task, mask key and last accepted reply.
+_SLOT_FIELD_BYTES = 45
 
 
 class _ModelField(NamedTuple):
@@ -98,8 +100,7 @@ class RoundDecoder:
     def max_bytes(self) -> int:
         """The maximum size in bytes of a message with a Round."""
         subset_bytes = 4 * self._device_count  # a permutation, or up to N subsets of one task
-        # Each device may also be sent a slot, a task, a mask key and its last accepted reply.
-        device_bytes = subset_bytes + 45
+        device_bytes = subset_bytes + _SLOT_FIELD_BYTES
         model_bytes = 8 * self._dimension + self._buffers.nbytes
         framing_bytes = 256
         extras_bytes = MAX_EXTRAS_BYTES if self._extra_fields else 0
@@ -145,7 +146,10 @@ class RoundDecoder:
         return self._previous
 
     def _add(self, chunk: Chunk) -> memoryview | None:
-        """Add a chunk. A first one replaces an incomplete Round, which the server has abandoned."""
+        """Add a chunk, and return the message if it is complete.
+
+        A chunk at offset 0 replaces any incomplete Round, which the server has abandoned.
+        """
         is_first = chunk.offset == 0
         if is_first and self._find_model(chunk.data) is not None:
             self._previous = None  # lets the new model reuse the previous model's memory

@@ -20,7 +20,7 @@ from comlad.method import Method
 from comlad.rounds import Assignment, Replies
 from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import Chunk, StrayError, Uploads, not_open, view_chunk
+from comlad.wire._chunks import Chunk, StrayError, Uploads, stray_reply_error, view_chunk
 from comlad.wire._control import encode_rejection, parse_request, report_bound
 from comlad.wire._pieces import (
     MAX_MESSAGE_BYTES,
@@ -41,9 +41,9 @@ _Stream = tuple[int, ...]
 _Payloads = Sequence[Payload | None]
 
 # From this many bytes per device, locating the values is faster than copying them.
-_LONG_BYTES = 2**17
+_MIN_VIEWED_BYTES = 2**17
 # An upper bound on the tags, lengths, round, plan and slot around a payload.
-_FRAMING = 64
+_FRAMING_BYTES = 64
 # The size of a Reply with only a round and a plan.
 _EMPTY_REPLY_BYTES = 13
 # gRPC always accepts this size, so that `Inbox` can explain why a slightly oversized message fails.
@@ -120,7 +120,7 @@ class Inbox:
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
         bound = self._bound(stream)
-        if _LONG_BYTES <= len(data) <= bound:
+        if _MIN_VIEWED_BYTES <= len(data) <= bound:
             if not is_joined:
                 chunk = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
                 if chunk is not None:
@@ -128,7 +128,8 @@ class Inbox:
 
             # A view keeps its whole message in memory, so allow only one per stream and round.
             is_first = not self.replies.cohort.any_replied(stream)
-            if is_first and len(data) >= _LONG_BYTES * len(stream):
+            has_large_parts = len(data) >= _MIN_VIEWED_BYTES * len(stream)
+            if is_first and has_large_parts:
                 viewed = view_reply(data, len(stream))
                 if viewed is not None:
                     reply, values = viewed
@@ -164,9 +165,9 @@ class Inbox:
     def _check_plan(self, stream: _Stream, reply: pb.Reply) -> None:
         plan = self.replies.plan_of(*stream)
         if reply.round != plan.round:
-            raise not_open("round", reply.round, plan.round)
+            raise stray_reply_error("round", reply.round, plan.round)
         if reply.plan_id != plan.plan_id:
-            raise not_open("plan", reply.plan_id, plan.plan_id)
+            raise stray_reply_error("plan", reply.plan_id, plan.plan_id)
         if not reply.parts:
             raise StrayError("the Reply has no parts", key="parts", code="missing")
 
@@ -391,14 +392,14 @@ def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
     """The maximum size in bytes of these devices' reply in this round."""
     width = replies.method.width
     compressors = replies.compressors
-    overhead = _FRAMING + replies.method.extra_bytes
+    overhead = _FRAMING_BYTES + replies.method.extra_bytes
     part_bounds = [compressors[device].max_bytes(width) + overhead for device in devices]
-    return sum(part_bounds) + _FRAMING
+    return sum(part_bounds) + _FRAMING_BYTES
 
 
 def reply_bound(method: Method, devices: int) -> int:
     """The maximum size in bytes of a reply from a process with this many devices, in any round."""
-    return devices * (method.max_payload_bytes + _FRAMING) + _FRAMING
+    return devices * (method.max_payload_bytes + _FRAMING_BYTES) + _FRAMING_BYTES
 
 
 def transport_bound(method: Method, columns: int = 0, *, has_reports: bool = False) -> int:
@@ -412,7 +413,9 @@ def transport_bound(method: Method, columns: int = 0, *, has_reports: bool = Fal
     bounds = [_MIN_TRANSPORT_BOUND, reply_bound(method, method.device_count)]
     if columns:
         statistics_bytes = 16 * columns  # a float64 mean and standard deviation per column
-        bounds.append(method.device_count * (statistics_bytes + _FRAMING) + _MIN_TRANSPORT_BOUND)
+        bounds.append(
+            method.device_count * (statistics_bytes + _FRAMING_BYTES) + _MIN_TRANSPORT_BOUND
+        )
     if has_reports:
         bounds.append(report_bound(method.device_count))
     return min(max(bounds), MAX_MESSAGE_BYTES)

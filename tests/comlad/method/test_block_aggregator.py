@@ -87,7 +87,7 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     def run(prepared: Prepared) -> list[Any]:
         return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
-    monkeypatch.setattr("comlad.method._aggregator._LONG", 100)
+    monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)
     prepared = experiment(1000, **tables)
 
     assert run(prepared) == run(with_dense_aggregator(prepared))
@@ -119,7 +119,7 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
         return exact, close
 
     exact, close = run()
-    monkeypatch.setattr("comlad.method._sparse._WIDTH", 500)
+    monkeypatch.setattr("comlad.method._sparse._BLOCK_WIDTH", 500)
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
     monkeypatch.delattr("comlad.method.RoundAggregator._empty_aggregate")
 

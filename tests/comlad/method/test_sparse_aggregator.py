@@ -55,7 +55,7 @@ def sparse_payloads(count: int = 20) -> dict[int, Payload]:
 
 @pytest.mark.parametrize("kind", ["mean", "trimmed-mean", "median"])
 def test_blocks_do_not_change_the_result(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_sparse, "_BLOCK", 1000)
+    monkeypatch.setattr(_sparse, "_BLOCK_VALUES", 1000)
     prepared = sparse_run(kind)
     payloads = sparse_payloads()
     plan = first_plan(prepared)

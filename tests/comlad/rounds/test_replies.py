@@ -147,7 +147,7 @@ class TestBatches:
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad.rounds._replies._BLOCK", block)
+        monkeypatch.setattr("comlad.rounds._replies._BLOCK_VALUES", block)
         prepared = small("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)
