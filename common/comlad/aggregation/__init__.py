@@ -3,6 +3,11 @@
 An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one. Read
 `_protocol.py` first for the interfaces, then `_aggregation.py`, which chains pre-aggregators and an
 aggregator. `aggregate` is the entry point for a custom training loop.
+
+The modules of this package use the following notation. x_i is the vector of device i, and a matrix
+holds one vector per row. x̄ is the mean of the honest vectors. If the vectors are weighted by
+sample counts, the total weight W takes the place of n, and the Byzantine weight F takes the place
+of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 """
 
 from comlad.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages

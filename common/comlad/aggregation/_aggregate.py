@@ -1,4 +1,8 @@
-"""Aggregate arrays or tensors in a custom training loop, a model's buffers, and metrics."""
+"""Robust aggregation as plain functions.
+
+`aggregate` combines arrays or tensors in a custom training loop. `aggregate_buffers` combines model
+buffers, such as BatchNorm statistics. `trimmed_averages` combines the metrics that devices report.
+"""
 
 import warnings
 from collections.abc import Mapping, Sequence
@@ -40,9 +44,11 @@ def aggregate(
 
     Args:
         vectors: An array, a tensor or a list of either, shape (n, Q), with one row per device.
-        aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
-        f: The number or fraction of the vectors that may be Byzantine. With weights, a number
-            assumes that the heaviest vectors are Byzantine, and a fraction is of the total weight.
+        aggregator: The name of an aggregator, an aggregator object, or a dictionary with the name
+            as "kind", the aggregator's parameters, and any pre-aggregators as "before".
+        f: The number (an int) or the fraction (a float) of the vectors that may be Byzantine. With
+            weights, an int allows for the f heaviest vectors, and a float is a fraction of the
+            total weight.
         weights: The number of samples behind each vector: integers from 1 to 2^53, shape (n,). A
             vector with weight w counts as w copies.
         rng: A generator or a seed for randomized aggregators (default: unseeded).
@@ -76,11 +82,15 @@ def aggregate(
         weighting = Weighting.of(_sample_counts(weights, n), f, noun="vector", are_measured=True)
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
-        context = replace(context, f=weighting.byzantine(), weights=weighting.of_devices(range(n)))
+        # From here on, `context.f` counts samples instead of vectors.
+        byzantine_weight = weighting.byzantine()
+        context = replace(context, f=byzantine_weight, weights=weighting.of_devices(range(n)))
 
     unit = "vectors" if weights is None else "samples"
-    total = context.count(matrix)
-    require(context.f > 0 or f == 0, "f", f, f"must be 0 or at least 1/{total} with {total} {unit}")
+    total = context.count(matrix)  # the number of vectors, or of samples if there are weights
+    is_rounded_to_zero = f != 0 and context.f <= 0
+    requirement = f"must be 0 or at least 1/{total} with {total} {unit}"
+    require(not is_rounded_to_zero, "f", f, requirement)
     _check_non_finite(matrix, context, unit)
     if warning := aggregation.warning(total, context.f, unit):
         warnings.warn(warning, stacklevel=2)
@@ -114,14 +124,16 @@ def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
 def aggregate_buffers(
     buffers: NDArray[Any], weights: NDArray[np.int64] | None, *, robust: bool = True
 ) -> NDArray[Any]:
-    """The weighted median of each column; for an integer array, the lower median.
+    """Compute the weighted median of each buffer value over the devices, shape (B,).
+
+    Integer buffers get the lower of the two middle values, so that the result is an integer too.
 
     While attackers have less than half of the weight, the median lies within the range of the
     honest values, so a variance can become neither negative nor huge. Buffers never pass
     through the run's aggregator: running variances would dominate the distances of Krum or NNM.
 
     Args:
-        buffers: The finite buffers of n devices, shape (n, B).
+        buffers: The B finite buffer values of each of n devices, shape (n, B).
         weights: The weight of each device, shape (n,); None for equal weights.
         robust: If false, floats get the weighted mean instead, as in FedAvg.
     """
@@ -145,6 +157,7 @@ def trimmed_averages(
         f: The weight to drop at each end. Half of the total weight or more gives the median.
     """
     trim = min(f, (int(weights.sum()) - 1) // 2)
+    # `Context` accepts a function in place of a generator. The trimmed mean never calls it.
     context = Context(f=trim, generator=np.random.default_rng, weights=weights)
     context = context.without_equal_weights()
 

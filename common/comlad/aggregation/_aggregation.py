@@ -1,4 +1,8 @@
-"""An aggregator together with its pre-aggregators."""
+"""An aggregator together with its pre-aggregators.
+
+n is the number of vectors, Q is their dimension, and f of them may be Byzantine. A *shortfall* is
+an error message that explains why there are too few vectors for a given f.
+"""
 
 import math
 from collections.abc import Mapping
@@ -9,10 +13,10 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, Rows, Vectors, by_columns
-from comlad.aggregation._columns import MAX_DISTINCT, SortedColumns
+from comlad.aggregation._blocks import Floats, Matrix, Rows, Vectors, map_column_blocks
+from comlad.aggregation._columns import MAX_DISTINCT_ROWS, SortedColumns
 from comlad.aggregation._coordinate_wise import Phocas, TrimmedMean
-from comlad.aggregation._copies import of_rows, total_weight
+from comlad.aggregation._copies import select_weights, total_weight
 from comlad.aggregation._distances import is_tall
 from comlad.aggregation._krum import Bulyan, MultiKrum
 from comlad.aggregation._preaggregators import Bucketing, Mixing
@@ -26,7 +30,7 @@ from comlad.aggregation._protocol import (
     UsesTrustedDevice,
     require_enough,
 )
-from comlad.aggregation._reference import MERGED_VECTORS
+from comlad.aggregation._reference import MERGED_VECTORS_MESSAGE
 from comlad.aggregation._subsets import MDA, SMEA
 from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
 from comlad.errors import ConfigError
@@ -34,10 +38,14 @@ from comlad.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Aggregation:
-    """An aggregator (`rule`) and the pre-aggregators that run `before` it, in order.
+    """A chain of pre-aggregators that ends in an aggregator.
 
     Calling an aggregation drops non-finite vectors, checks that enough remain, and runs the chain.
     Aggregators and pre-aggregators are together called components.
+
+    Args:
+        rule: The aggregator, which combines the vectors into one.
+        before: The pre-aggregators, which transform the vectors in this order before `rule` runs.
     """
 
     rule: Aggregator
@@ -46,7 +54,8 @@ class Aggregation:
     def __post_init__(self) -> None:
         for component in (*self.before, self.rule):
             cls = type(component)
-            # An inherited `shortfall` would silently take the place of the class's own `check`.
+            # Plug-ins for earlier versions define `check` instead of `shortfall`. If such a class
+            # inherits `shortfall`, its own `check` would be ignored silently, so reject it too.
             if not hasattr(cls, "shortfall") or replaces_only(cls, "check", "shortfall"):
                 raise ConfigError(
                     f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
@@ -81,7 +90,8 @@ class Aggregation:
 
         with error_context("before"):
             preaggregators = tuple(PREAGGREGATORS.read(entry) for entry in before)
-        rule = AGGREGATORS.read(settings, ["before"])
+        # `also` makes the error for an unknown key list "before" among the valid keys.
+        rule = AGGREGATORS.read(settings, also=["before"])
         return cls(rule, preaggregators)
 
     def to_table(self) -> dict[str, Any]:
@@ -92,7 +102,11 @@ class Aggregation:
         return {**AGGREGATORS.write(self.rule), "before": before}
 
     def shortfall(self, n: int, f: int) -> str | None:
-        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
+        """Return an error message if n vectors are too few to tolerate f Byzantine ones.
+
+        The message comes from the first component whose requirement fails. None means that the
+        whole chain supports this n and f.
+        """
         for component in self.before:
             reason = component.shortfall(n, f)
             if reason is not None:
@@ -101,7 +115,12 @@ class Aggregation:
         return self.rule.shortfall(n, f)
 
     def sample_shortfall(self, total: int, byzantine: int) -> str | None:
-        """The `shortfall` of weighted vectors with total weight W and Byzantine weight F."""
+        """Like `shortfall`, but count samples instead of vectors.
+
+        Args:
+            total: The total weight W of the vectors.
+            byzantine: The weight F that may be Byzantine.
+        """
         if 2 * byzantine >= total and self.uses_f:
             return (
                 f"{byzantine:,} of the {total:,} samples behind these vectors may be Byzantine, "
@@ -110,7 +129,11 @@ class Aggregation:
         return self.shortfall(total, byzantine)
 
     def shortfall_of(self, vectors: Vectors, context: Context) -> str | None:
-        """The `shortfall` of the finite rows of a matrix, including a missing trusted device."""
+        """Return an error message if this particular matrix cannot be aggregated; otherwise None.
+
+        The non-finite rows are dropped first. The message reports that too few vectors or samples
+        remain, or that the vector of the aggregator's trusted device is missing.
+        """
         vectors, context = _drop_non_finite(vectors, context)
         trusted = getattr(self.rule, "trusted", None)
         if trusted is not None and context.devices is not None and trusted not in context.devices:
@@ -120,14 +143,17 @@ class Aggregation:
         return self.shortfall(len(vectors), context.f)
 
     def largest_f(self, n: int, most: int, least: int) -> int:
-        """The largest f in [least, most] that n vectors support; `least` if there is none."""
+        """Return the largest f, from `most` down to `least`, that n vectors can tolerate.
+
+        If no larger value works, `least` is returned without being checked.
+        """
         for f in range(most, least, -1):
             if self.shortfall(n, f) is None:
                 return f
         return least
 
     def check(self, n: int, f: int) -> None:
-        """Raise ConfigError if there is a `shortfall`."""
+        """Raise ConfigError if n vectors are too few to tolerate f Byzantine ones."""
         require_enough(self.shortfall(n, f))
 
     def check_run(self, devices: int, f: int) -> None:
@@ -148,7 +174,7 @@ class Aggregation:
             require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
             outputs, _ = self._output_counts(devices, f)
             if outputs != devices:
-                raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
+                raise ConfigError(MERGED_VECTORS_MESSAGE, key="trusted", code="conflict")
 
     def check_weighted(self) -> None:
         """Raise ConfigError unless every component supports weighted vectors."""
@@ -161,10 +187,14 @@ class Aggregation:
     @property
     def uses_f(self) -> bool:
         """True if any component has an upper limit on f, unlike the mean or clipping."""
+        # Probe with a single vector that is Byzantine: only a chain without a limit accepts it.
         return self.shortfall(1, 1) is not None
 
     def warning(self, n: int, f: int, unit: str = "vectors") -> str | None:
-        """A warning if the aggregator is configured to remove fewer than f outliers."""
+        """Return a warning if the aggregator is configured to remove fewer than f outliers.
+
+        `unit` is the plural noun for the things that n and f count: "vectors" or "samples".
+        """
         n, f = self._output_counts(n, f)
         removed_count = getattr(self.rule, "removed_count", None)
         if removed_count is None:
@@ -184,7 +214,11 @@ class Aggregation:
         return any(getattr(component, "uses_previous", False) for component in components)
 
     def kappa(self, n: int, f: int) -> float:
-        """The robustness coefficient κ of the whole chain; infinite if none is proven."""
+        """Return the robustness coefficient κ of the whole chain; infinite if none is proven.
+
+        For any n − f of the vectors, the squared distance between the aggregate and their mean is
+        at most κ times their variance (Allouah et al., AISTATS 2023, Definition 2).
+        """
         if not self.before:
             if isinstance(self.rule, CertifiedAggregator):
                 return self.rule.kappa(n, f)
@@ -194,6 +228,7 @@ class Aggregation:
         rest = replace(self, before=self.before[1:])
         rest_n, rest_f = first.output_counts(n, f)
         rest_kappa = rest.kappa(rest_n, rest_f)
+        # A pre-aggregator's `kappa_before` returns the κ of itself followed by the remaining chain.
         if hasattr(first, "kappa_before"):
             return cast("float", first.kappa_before(rest_kappa, n, f))
         return math.inf
@@ -208,7 +243,7 @@ class Aggregation:
         """
         vectors, context = _drop_non_finite(vectors, context)
         context = self._checked(vectors, context)
-        reducer, height = self._reducer(len(vectors), context)
+        reducer, reducer_rows = self._reducer(len(vectors), context)
 
         # Fuse the last two components if possible, so that their intermediate matrix is not built.
         is_fused = reducer is not None and self._can_fuse(vectors)
@@ -222,14 +257,17 @@ class Aggregation:
         if is_fused:
             last: Any = self.before[-1]
             transform = last.column_transform(vectors, context)
-        return by_columns(lambda block: reducer(transform(block)), vectors, rows=height)
+        return map_column_blocks(
+            lambda block: reducer(transform(block)), vectors, height=reducer_rows
+        )
 
     def _can_fuse(self, vectors: Vectors) -> bool:
         """Return True if the last pre-aggregator can run on one block of columns at a time."""
         # For a tall matrix, the n×n transform of NNM would be larger than its result.
         if not self.before or is_tall(vectors):
             return False
-        return has_shortcut(self.before[-1].__class__, "__call__", "column_transform")
+        last_class = self.before[-1].__class__
+        return has_shortcut(last_class, method="__call__", shortcut="column_transform")
 
     def _apply_rule(self, vectors: Vectors, context: Context) -> Floats:
         """Call the aggregator, which may be a plug-in, and check the shape of its result."""
@@ -242,37 +280,62 @@ class Aggregation:
 
     @property
     def reads_rows(self) -> bool:
-        """True for a built-in coordinate-wise aggregator after at most one pre-aggregator."""
+        """True if the aggregation accepts the lazy matrix type `Rows`, through `by_blocks`.
+
+        This requires a coordinate-wise aggregator and at most one pre-aggregator, all built in.
+        """
         # Plug-ins, including subclasses of built-in components, expect an array.
         components = (self.rule, *self.before)
         is_builtin = all(component.__module__.startswith("comlad.") for component in components)
-        is_separable = hasattr(self.rule, "column_reducer") or hasattr(
-            self.rule, "aggregate_sparse"
+        is_coordinate_wise = (
+            hasattr(self.rule, "column_reducer")
+            or hasattr(self.rule, "aggregate_sparse")  # only coordinate-wise aggregators have it
         )
-        return is_builtin and is_separable and len(self.before) <= 1
+        return is_builtin and is_coordinate_wise and len(self.before) <= 1
 
     def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
-        """Aggregate block by block into `out`, shape (Q,), and return it; requires `reads_rows`."""
+        """Aggregate a lazy matrix without ever holding all of its columns in memory.
+
+        Call this method only if `reads_rows` is true.
+
+        Args:
+            rows: The finite vectors, shape (n, Q).
+            context: The other inputs of the aggregator.
+            out: The array that receives the aggregate and is returned, shape (Q,).
+
+        Raises:
+            ConfigError: There are too few vectors, or a component does not support their weights.
+        """
         context = self._checked(rows, context)
-        reducer, height = self._reducer(len(rows), context)
+        reducer, reducer_rows = self._reducer(len(rows), context)
         transform: ColumnTransform = np.asarray  # the identity
         if self.before:
             preaggregator: Any = self.before[0]
             transform = preaggregator.column_transform(rows, context)
         if reducer is None:
-            return by_columns(lambda block: self.rule(transform(block), context), rows, out=out)
+            return map_column_blocks(
+                lambda block: self.rule(transform(block), context), rows, out=out
+            )
 
         # NNM often makes many rows equal, and sorting only the distinct rows is faster.
         if isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
-            distinct, copies = transform.without_copies()
-            if len(copies) <= MAX_DISTINCT:
-                transform = distinct
-                reducer = replace(reducer, copies=copies)
-        return by_columns(lambda block: reducer(transform(block)), rows, rows=height, out=out)
+            distinct_mixing, multiplicities = transform.deduplicated()
+            distinct_rows = len(multiplicities)
+            if distinct_rows <= MAX_DISTINCT_ROWS:
+                transform = distinct_mixing
+                reducer = replace(reducer, copies=multiplicities)
+        return map_column_blocks(
+            lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
+        )
 
     def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
-        """The aggregator's `column_reducer`, if it applies, and the number of its input vectors."""
-        has_reducer = has_shortcut(self.rule.__class__, "__call__", "column_reducer")
+        """Return the aggregator's column reducer, and the number of rows that it will receive.
+
+        The reducer is None if the aggregator has none, or if the vectors are weighted.
+        """
+        has_reducer = has_shortcut(
+            self.rule.__class__, method="__call__", shortcut="column_reducer"
+        )
         if context.weights is not None or not has_reducer:
             return None, n
         n, f = self._output_counts(n, context.f)
@@ -285,7 +348,11 @@ class Aggregation:
         return n, f
 
     def simplified(self, context: Context, n: int) -> Context:
-        """Drop equal weights, unless the n vectors are too few for the unweighted aggregator."""
+        """Return the context without its weights if they are all equal.
+
+        The context is returned unchanged if the weights differ, or if its n vectors would be too
+        few for the unweighted aggregator.
+        """
         unweighted = context.without_equal_weights()
         if unweighted is context:
             return context
@@ -295,7 +362,7 @@ class Aggregation:
         return unweighted
 
     def _checked(self, vectors: Matrix, context: Context) -> Context:
-        """Check n, f and the weights; drop equal weights if the unweighted aggregator applies."""
+        """Return the `simplified` context; raise ConfigError if n, f or the weights are invalid."""
         if context.weights is None:
             self.check(len(vectors), context.f)
             return context
@@ -312,6 +379,7 @@ def _preaggregate(
     devices = context.devices if n == len(vectors) else None
     output = component(vectors, context)
     assert len(output) == n
+    # With weights, f counts samples and every row keeps its weight, so the context stays valid.
     if context.weights is None:
         context = replace(context, f=f, devices=devices)
     return output, context
@@ -327,7 +395,7 @@ def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Conte
     devices = None
     if context.devices is not None:
         devices = tuple(context.devices[row] for row in finite)
-    weights = of_rows(context.weights, finite)
+    weights = select_weights(context.weights, finite)
     dropped_weight = context.count(vectors) - total_weight(weights, len(finite))
     f = max(context.f - dropped_weight, 0)
     return vectors[finite], replace(context, f=f, devices=devices, weights=weights)
@@ -342,7 +410,7 @@ def non_finite_rows(vectors: Vectors) -> list[int]:
 
 
 def _weights_objection(component: Any) -> str | None:
-    """The reason why a component has no weighted version, and the fix; None if it has one."""
+    """Explain why a component cannot use weights, and how to fix that; None if it can."""
     match component:
         case MultiKrum(select=Integral()):
             return "select counts vectors, not samples; remove it"
@@ -355,7 +423,8 @@ def _weights_objection(component: Any) -> str | None:
         case Bucketing():
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
 
-    is_declared = has_shortcut(component.__class__, "__call__", "uses_weights")
+    # A subclass that overrides `__call__` must declare `uses_weights` again.
+    is_declared = has_shortcut(component.__class__, method="__call__", shortcut="uses_weights")
     uses_weights = is_declared and component.uses_weights
     fix = "its class must use context.weights and set uses_weights = True"
     return None if uses_weights else fix

@@ -17,34 +17,44 @@ from numpy.typing import NDArray
 from comlad.process.memory import release
 from comlad.process.threads import available_cores, fork_safe_pool
 
-# The number of values in a block.
-BLOCK = 2**17
-# The width of a block with at most `_FEW_ROWS` rows.
-WIDE = 2**13
-_FEW_ROWS = 24
-# Blocks of `Rows` are wider, because threads contend for the GIL between short numpy calls.
-_WIDER = 4
-# The smallest matrix size for which threads are used.
-_LARGE = 2**22
-# The maximum number of blocks per task. Each finished task wakes the calling thread.
-_BATCH = 32
+# The target number of values in a block.
+BLOCK_VALUES = 2**17
+# A matrix with few rows uses blocks with a fixed number of columns instead.
+WIDE_BLOCK_COLUMNS = 2**13
+_MAX_ROWS_OF_WIDE_BLOCK = 24
+# A lazy `Rows` matrix is read with one numpy call per row, and threads contend for the GIL between
+# short calls. Its blocks are therefore at least this many times as wide as those of an array.
+_LAZY_WIDTH_FACTOR = 4
+# The blocks of a lazy matrix also hold about this many values or more, however few rows it has.
+_LAZY_BLOCK_VALUES = 2 * BLOCK_VALUES
+# Smaller matrices are processed in the calling thread.
+_MIN_VALUES_FOR_THREADS = 2**22
+# A task processes several blocks, because each finished task wakes the calling thread.
+_MAX_BLOCKS_PER_TASK = 32
 # Blocks start at multiples of this, so that BLAS rounds each column as in the whole matrix.
-_ALIGNED = 64
+_COLUMN_ALIGNMENT = 64
 # The pages of memory-mapped vectors are released each time this many columns have been read.
-_RELEASED = 2**20
+_RELEASE_INTERVAL_COLUMNS = 2**20
 
 Vectors = NDArray[np.floating]  # one vector per row, in float32 or float64
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 _Result = TypeVar("_Result")
 # Pools are reused across rounds, because starting threads adds 10% to the work.
-_pool = cache(fork_safe_pool)
+_cached_pool_getter = cache(fork_safe_pool)
 
 
 class Rows:
-    """A virtual matrix of finite vectors in their receive buffers; `rows[:, columns]` is a copy.
+    """A lazy matrix of shape (n, Q), whose rows stay in the buffers in which they were received.
 
-    Each vector is given as its ascending indices (None if it is dense) and its values.
+    The only supported index is a pair of slices, `matrix[rows, columns]`, and `columns` must have
+    step 1. Indexing copies the selected columns into a new dense array.
+
+    Args:
+        vectors: One pair (indices, values) per row. The indices are ascending, or None for a dense
+            vector. All values must be finite.
+        dimension: The number of columns, Q.
+        dtype: The float type of the arrays that indexing returns.
     """
 
     def __init__(
@@ -64,7 +74,9 @@ class Rows:
     def __getitem__(self, key: tuple[slice, slice]) -> Vectors:
         rows, columns = key
         start, end, _ = columns.indices(self.shape[1])
-        should_release = start // _RELEASED != end // _RELEASED
+        first_interval = start // _RELEASE_INTERVAL_COLUMNS
+        next_interval = end // _RELEASE_INTERVAL_COLUMNS
+        should_release = next_interval != first_interval
 
         block = np.empty((len(self), end - start), self.dtype)
         for row, (indices, values) in zip(block, self._vectors, strict=True):
@@ -84,18 +96,19 @@ class Rows:
 Matrix = Vectors | Rows  # shape (n, Q)
 
 
-def by_columns(
+def map_column_blocks(
     function: Callable[[Vectors], Vectors],
     vectors: Matrix,
-    rows: int | None = None,
+    height: int | None = None,
     out: NDArray[Any] | None = None,
 ) -> NDArray[Any]:
-    """Apply a function from shape (n, w) to (w,) or (n', w) to all columns of a matrix.
+    """Apply a function to each block of columns of a matrix, and concatenate the results.
 
     Args:
-        function: Maps a block of w columns to its result. It may run in several threads at once.
+        function: Maps a block of w columns, shape (n, w), to shape (w,) or (n', w). It may run in
+            several threads at once.
         vectors: The matrix, shape (n, Q).
-        rows: The height of the function's intermediate matrix, which sets the block width
+        height: The number of rows that the function works on, which determines the block width
             (default: n).
         out: If given, it receives the result, rounded to its dtype.
 
@@ -103,13 +116,14 @@ def by_columns(
         The results of all blocks side by side, shape (Q,) or (n', Q).
     """
     dimension = vectors.shape[1]
-    width = _block_width(vectors, height=rows or len(vectors))
+    width = _block_width(vectors, height=height or len(vectors))
     is_one_block = dimension < 2 * width
     if is_one_block and out is None and not isinstance(vectors, Rows):
         return function(vectors)
 
     # The last block takes the remainder, because numpy sums a single column in a different order.
-    starts = range(0, max(dimension - width, 0) + 1, width)
+    last_start = max(dimension - width, 0)  # the last column at which a full block could start
+    starts = range(0, last_start + 1, width)
     blocks = [slice(start, end) for start, end in pairwise([*starts, dimension])]
     if out is None:  # the first block determines the shape and the dtype
         first = blocks.pop(0)
@@ -120,49 +134,58 @@ def by_columns(
     def fill(columns: slice) -> None:
         out[..., columns] = function(vectors[:, columns])
 
-    for _ in _map(fill, blocks, vectors):  # `_map` is lazy
+    for _ in _map_in_threads(fill, blocks, vectors):  # iterating the generator does the work
         pass
     return out
 
 
 def _block_width(vectors: Matrix, height: int) -> int:
     """The number of columns in a block with `height` rows."""
-    width = WIDE if height <= _FEW_ROWS else max(_align(BLOCK // height), _ALIGNED)
+    if height <= _MAX_ROWS_OF_WIDE_BLOCK:
+        width = WIDE_BLOCK_COLUMNS
+    else:
+        aligned_width = _align(BLOCK_VALUES // height)
+        width = max(aligned_width, _COLUMN_ALIGNMENT)
     if not isinstance(vectors, Rows):
         return width
-    wider = max(_WIDER * width, _align(2 * BLOCK // height))
-    return min(wider, vectors.shape[1])
+
+    lazy_width = max(_LAZY_WIDTH_FACTOR * width, _align(_LAZY_BLOCK_VALUES // height))
+    return min(lazy_width, vectors.shape[1])
 
 
 def _align(width: int) -> int:
-    """Round down to a multiple of `_ALIGNED`."""
-    return width // _ALIGNED * _ALIGNED
+    """Round down to a multiple of `_COLUMN_ALIGNMENT`."""
+    return width // _COLUMN_ALIGNMENT * _COLUMN_ALIGNMENT
 
 
 def sum_over_blocks(function: Callable[[slice], Floats], vectors: Matrix, width: int) -> Floats:
-    """Sum the results of a function over blocks of `width` columns, from left to right."""
+    """Sum the results of a function over blocks of `width` columns, from left to right.
+
+    `function` receives the slice of a block's columns. It must return a new array, because the sum
+    is accumulated in the first result.
+    """
     if vectors.shape[1] <= width:
         return function(slice(width))
     blocks = [slice(start, start + width) for start in range(0, vectors.shape[1], width)]
-    return reduce(iadd, _map(function, blocks, vectors))  # in place, into the first result
+    return reduce(iadd, _map_in_threads(function, blocks, vectors))
 
 
 def weighted_sum(weights: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None) -> Floats:
-    """Σ w_i x_i in float64, shape (Q,).
+    """Compute the sum of the rows x_i times their weights w_i, in float64, shape (Q,).
 
     If `rows` is given, `weights[k]` belongs to row `rows[k]`, and all other rows have weight 0.
     """
     if rows is not None:
         weights = np.bincount(rows, weights, minlength=len(vectors)).astype(np.float64, copy=False)
-    return by_columns(lambda block: weights @ block.astype(np.float64, copy=False), vectors)
+    return map_column_blocks(lambda block: weights @ block.astype(np.float64, copy=False), vectors)
 
 
-def _map(
+def _map_in_threads(
     function: Callable[[slice], _Result], blocks: list[slice], vectors: Matrix
 ) -> Iterator[_Result]:
     """Apply a function to the blocks of a matrix, and yield the results in order."""
     workers = 1
-    if vectors.size >= _LARGE:
+    if vectors.size >= _MIN_VALUES_FOR_THREADS:
         workers = min(available_cores(), len(blocks))
     if workers <= 1:
         yield from map(function, blocks)
@@ -174,11 +197,12 @@ def _map(
         with np.errstate(**errors):
             return [function(block) for block in batch]
 
-    # With many rows, batching would keep too many n × n results in memory.
-    max_batch_size = _BATCH if len(vectors) <= _FEW_ROWS else 1
+    # A task keeps all its results in memory. With many rows, each result can be as large as an n×n
+    # Gram matrix, so each task then gets a single block.
+    max_batch_size = _MAX_BLOCKS_PER_TASK if len(vectors) <= _MAX_ROWS_OF_WIDE_BLOCK else 1
     batch_size = min(math.ceil(len(blocks) / workers), max_batch_size)
     batches = [blocks[start : start + batch_size] for start in range(0, len(blocks), batch_size)]
 
-    get_pool = _pool(workers, "aggregation")
+    get_pool = _cached_pool_getter(workers, "aggregation")
     for results in get_pool().map(work, batches):
         yield from results

@@ -1,4 +1,9 @@
-"""Sort the columns of a matrix, for the coordinate-wise aggregators."""
+"""Sort the columns of a matrix, for the coordinate-wise aggregators.
+
+A block has shape (n, w): it holds w coordinates of all n vectors. A block with few rows is sorted
+by a sorting network, which is a fixed sequence of comparisons. Each comparison takes the
+element-wise minimum and maximum of two rows, so it advances all w columns at once.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import WIDE, Floats, Vectors
+from comlad.aggregation._blocks import WIDE_BLOCK_COLUMNS, Floats, Vectors
 from comlad.aggregation._copies import Weights, first_copies
 from comlad.aggregation._protocol import ColumnReducer
 
@@ -17,14 +22,17 @@ from comlad.aggregation._protocol import ColumnReducer
 Columns = Floats | list[NDArray[np.floating]]
 
 # Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
-_FEW = 12
-_FEW_FLOAT32 = 24
+_MAX_NETWORK_ROWS = 12
+_MAX_NETWORK_ROWS_FLOAT32 = 24
 # With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
-MAX_DISTINCT = 6
+MAX_DISTINCT_ROWS = 6
 
 
 class _Step(NamedTuple):
-    """The minimum or the maximum of two rows, which are identified by their truth tables."""
+    """One operation of a sorting network: the minimum or the maximum of two rows.
+
+    `first` and `second` identify the rows by their truth tables; see `_truth_tables`.
+    """
 
     function: np.ufunc
     first: int
@@ -42,25 +50,35 @@ class _Comparison(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SortedColumns:
-    """A `ColumnReducer` that reduces the sorted values of each column to one number."""
+    """A `ColumnReducer` that sorts each column, and reduces its values to one number.
 
-    reduce: Callable[[Columns], Floats]  # from shape (n', w) to shape (w,)
-    trim: int = 0  # the number of values that are dropped at each end before `reduce`
-    copies: tuple[int, ...] | None = None  # the multiplicity of each of at most MAX_DISTINCT rows
+    Args:
+        reduce: Maps the sorted and trimmed columns to one number per column, shape (w,).
+        trim: The number of values that are dropped at each end before `reduce`.
+        copies: If set, row i of a block stands for `copies[i]` equal rows. The block then has at
+            most `MAX_DISTINCT_ROWS` rows.
+    """
+
+    reduce: Callable[[Columns], Floats]
+    trim: int = 0
+    copies: tuple[int, ...] | None = None
 
     def __call__(self, block: Vectors) -> Floats:
         if self.copies is not None:
             return self.reduce(_sort_copies(block, self.copies, self.trim))
 
-        max_rows = _FEW_FLOAT32 if block.dtype == np.float32 else _FEW
+        max_rows = _MAX_NETWORK_ROWS_FLOAT32 if block.dtype == np.float32 else _MAX_NETWORK_ROWS
         # The network is slow for narrow blocks, because each comparison takes two numpy calls.
-        if len(block) > max_rows or block.shape[1] < WIDE:
+        if len(block) > max_rows or block.shape[1] < WIDE_BLOCK_COLUMNS:
             return self.reduce(_sort(block, self.trim))
         return self.reduce(_sort_by_network(block, self.trim))
 
 
 def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnReducer:
-    """The coordinate-wise mean after dropping `trim` values, or that weight, at each end."""
+    """Return a reducer that drops `trim` values at each end of a column and averages the rest.
+
+    With `weights`, shape (n,), row i counts as `weights[i]` values.
+    """
     if weights is None:
         return SortedColumns(column_means, trim)
 
@@ -72,7 +90,11 @@ def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnRed
 
 
 def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -> ColumnReducer:
-    """The mean of the `count` values nearest to the trimmed mean; ties go to the smaller value."""
+    """Return a reducer that averages the `count` values nearest to a column's trimmed mean.
+
+    The trimmed mean drops `trim` values at each end. Ties go to the smaller value. With `weights`,
+    shape (n,), row i counts as `weights[i]` values.
+    """
     if weights is None:
         return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
 
@@ -80,6 +102,7 @@ def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -
 
     def reduce(block: Vectors) -> Floats:
         distances = np.abs(block - trimmed_mean(block))
+        # `lexsort` sorts by its last key first: by distance, and then by value. Shape (w, n).
         nearest_first = np.lexsort((block.T, distances.T))
         shares = first_copies(nearest_first, weights, count) / count
         return np.asarray(np.einsum("ji,ij->j", shares, block))
@@ -111,24 +134,27 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
 
     # The nearest values are consecutive. So of two values that are `count` places apart, only the
     # nearer one can be included.
-    spare = len(columns) - count
-    lower = columns[:spare]
+    excluded_count = len(columns) - count
+    lower = columns[:excluded_count]
     upper = columns[count:]
     is_lower_nearer = centers - lower <= upper - centers
-    if count < spare:
+    if count < excluded_count:
         included = np.ones(columns.shape, dtype=bool)
-        included[:spare] &= is_lower_nearer
+        included[:excluded_count] &= is_lower_nearer
         included[count:] &= ~is_lower_nearer
         return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
 
     # At least half of the values are included: one of each pair, and all unpaired values.
     nearer = np.where(is_lower_nearer, lower, upper)
-    total: Floats = np.einsum("ij->j", columns[spare:count]) + np.einsum("ij->j", nearer)
+    total: Floats = np.einsum("ij->j", columns[excluded_count:count]) + np.einsum("ij->j", nearer)
     return total / count
 
 
 def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
-    """Average sorted columns without the weight `trim` at each end; overwrites `weights`."""
+    """Compute the weighted mean of each sorted column after trimming the weight `trim` at each end.
+
+    Both arrays have shape (n, w). `weights` is overwritten.
+    """
     total = int(weights[:, :1].sum())  # the same in every column
     count = total - 2 * trim
 
@@ -145,8 +171,9 @@ def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
 
 def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
     """Sort each column, and return the values and their weights, both of shape (n, w)."""
-    # Faster than argsort: sort integer keys that order like the values and store the row in their
-    # lowest bits. Only float64 values that differ in those bits alone can end up swapped.
+    # Sorting integer keys is faster than argsort. The keys have the same order as the values, and
+    # each key stores its row index in the lowest bits. Two float64 values can end up swapped only
+    # if they differ in those bits alone.
     n, width = block.shape
     row_mask = (1 << (n - 1).bit_length()) - 1
     keys = block.astype(np.float64).view(np.int64)
@@ -154,13 +181,15 @@ def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
     keys &= ~row_mask
     keys |= np.arange(n)[:, None]
 
-    if n > _FEW or width < WIDE:
+    if n > _MAX_NETWORK_ROWS or width < WIDE_BLOCK_COLUMNS:
         keys.sort(axis=0)
     else:
         keys = np.stack(_sort_by_network(keys, trim=0))
 
     rows = np.bitwise_and(keys, row_mask, out=keys)
-    return block.take(rows * width + np.arange(width)), weights.take(rows)
+    flat_indices = rows * width
+    flat_indices += np.arange(width)
+    return block.take(flat_indices), weights.take(rows)
 
 
 def _sort(block: Vectors, trim: int) -> Floats:
@@ -176,7 +205,7 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
     """Sort each column and drop `trim` rows at each end."""
     rows = list(block)
     # Computing the unused outputs too would make the median 15% to 50% slower.
-    for low, high, is_low_used, is_high_used in _steps(len(rows), trim):
+    for low, high, is_low_used, is_high_used in _needed_comparisons(len(rows), trim):
         first = rows[low]
         second = rows[high]
         if is_low_used:
@@ -187,8 +216,11 @@ def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
 
 
 def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> list[NDArray[Any]]:
-    """Like `_sort_by_network` with row i repeated `copies[i]` times; results may share memory."""
-    steps, results = _steps_of_copies(copies, trim)
+    """Sort each column as if row i were repeated `copies[i]` times, and trim both ends.
+
+    The returned rows may share memory with each other and with the block.
+    """
+    steps, results = _steps_for_repeated_rows(copies, trim)
     rows = dict(zip(_truth_tables(len(block)), block, strict=True))
     for result, (function, first, second) in steps.items():
         rows[result] = function(rows[first], rows[second])
@@ -196,11 +228,18 @@ def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> lis
 
 
 @lru_cache(maxsize=2**8)
-def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Step], list[int]]:
-    """Simplify the network for repeated rows; return its steps by result, and the sorted rows.
+def _steps_for_repeated_rows(
+    copies: tuple[int, ...], trim: int
+) -> tuple[dict[int, _Step], list[int]]:
+    """Simplify the sorting network for an input in which row i is repeated `copies[i]` times.
 
-    A row is identified by its truth table. Two min/max expressions that agree on zeros and ones
-    agree on all numbers (Knuth, TAOCP 3, 5.3.4, Theorem Z), so each table is computed only once.
+    Every intermediate row is identified by its truth table: its values for all inputs of zeros and
+    ones. Two min/max expressions that agree on zeros and ones agree on all numbers (Knuth, TAOCP 3,
+    5.3.4, Theorem Z), so each distinct table needs to be computed only once.
+
+    Returns:
+        A dictionary that maps a truth table to the step that computes it, in execution order, and
+        the truth tables of the sorted and trimmed rows.
     """
     inputs = _truth_tables(len(copies))
     rows = []
@@ -228,7 +267,11 @@ def _steps_of_copies(copies: tuple[int, ...], trim: int) -> tuple[dict[int, _Ste
 
 @cache
 def _truth_tables(n: int) -> list[int]:
-    """The n rows, as bitmasks, of the matrix whose columns are all 2^n binary vectors."""
+    """Return the truth table of each of n input rows, as a bitmask with 2^n bits.
+
+    Bit c of table i is the value of row i in input number c, which is the i-th binary digit of c.
+    The minimum of two rows is then the AND of their tables, and the maximum is the OR.
+    """
     tables = []
     for row in range(n):
         columns_with_one = [column for column in range(2**n) if (column >> row) & 1]
@@ -237,7 +280,7 @@ def _truth_tables(n: int) -> list[int]:
 
 
 @cache
-def _steps(n: int, trim: int) -> tuple[_Comparison, ...]:
+def _needed_comparisons(n: int, trim: int) -> tuple[_Comparison, ...]:
     """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
     used = set(range(trim, n - trim))
     steps = []

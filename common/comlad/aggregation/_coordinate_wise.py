@@ -1,4 +1,10 @@
-"""Coordinate-wise aggregators: means, the trimmed mean, the median, and means around them."""
+"""Coordinate-wise aggregators: means, the trimmed mean, the median, and means around them.
+
+Each coordinate of the aggregate depends only on the same coordinate of the n vectors, f of which
+may be Byzantine. The `kappa` methods return the robustness coefficient κ; see
+`CertifiedAggregator`. LAD is the gradient coding method of Li, Allouah, Guerraoui, Skoglund and
+Xiao (arXiv 2603.28780). ByzFL is a library of robust aggregators that we compare with.
+"""
 
 import math
 from abc import ABC, abstractmethod
@@ -7,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Indices, Vectors, by_columns, weighted_sum
+from comlad.aggregation._blocks import Floats, Indices, Vectors, map_column_blocks, weighted_sum
 from comlad.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, as_factors, times_weights, tolerated_count
 from comlad.aggregation._protocol import ColumnReducer, Component, Context, NeedsHonestMajority
@@ -26,7 +32,7 @@ class Mean(Component):
         n = self._checked_count(vectors, context)
         if context.weights is not None:
             return weighted_sum(context.weights / n, vectors)
-        return by_columns(_mean, vectors)
+        return map_column_blocks(_mean, vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return _mean
@@ -58,7 +64,7 @@ class MeanOfSenders(Component):
             sums = (factors * block).sum(axis=0)
             return np.asarray(sums / np.maximum(senders, 1))
 
-        return by_columns(mean, vectors)
+        return map_column_blocks(mean, vectors)
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
@@ -104,7 +110,7 @@ class Trimming(Component):
 
 
 class _MeanOfMiddle(Component, ABC):
-    """Averages each coordinate without `_trim` values, or that weight, at each end."""
+    """A base class for aggregators that trim both ends of each coordinate and average the rest."""
 
     __slots__ = ()
     uses_weights = True
@@ -116,7 +122,7 @@ class _MeanOfMiddle(Component, ABC):
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         trim = self._trim(n, context.f)
-        return by_columns(trimmed_mean_reducer(trim, context.weights), vectors)
+        return map_column_blocks(trimmed_mean_reducer(trim, context.weights), vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return trimmed_mean_reducer(self._trim(n, f))
@@ -128,9 +134,9 @@ class _MeanOfMiddle(Component, ABC):
         if context.weights is None:
             return _sparse_trimmed_mean(indices, values, n=n, dimension=dimension, trim=trim)
 
-        shares = _kept_weights(indices, values, context.weights, total=n, trim=trim) / (
-            n - 2 * trim
-        )
+        kept_weights = _kept_weights(indices, values, context.weights, total=n, trim=trim)
+        shares = kept_weights / (n - 2 * trim)
+        del kept_weights  # it has one entry per value
         means = np.bincount(indices, shares * values, minlength=dimension)
         return means.astype(np.float64, copy=False)
 
@@ -146,11 +152,14 @@ class TrimmedMean(Trimming, _MeanOfMiddle):
     """
 
     def kappa(self, n: int, f: int) -> float:
-        """6ρ(1 + ρ) with ρ = f/(n − 2f) if b = f (Allouah et al., AISTATS 2023, Table 1)."""
+        """Return κ = 6ρ(1 + ρ), where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1).
+
+        The bound is proven only if exactly f values are dropped at each end.
+        """
         if self.removed_count(n, f) != f or 2 * f >= n:
             return math.inf
-        share = f / (n - 2 * f)
-        return 6 * share * (1 + share)
+        rho = f / (n - 2 * f)
+        return 6 * rho * (1 + rho)
 
     def _trim(self, n: int, f: int) -> int:
         return self.removed_count(n, f)
@@ -166,7 +175,7 @@ class Median(NeedsHonestMajority, _MeanOfMiddle):
     """
 
     def kappa(self, n: int, f: int) -> float:
-        """4(1 + ρ)² with ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
+        """Return κ = 4(1 + ρ)², where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
         if 2 * f >= n:
             return math.inf
         return 4 * (1 + f / (n - 2 * f)) ** 2
@@ -186,7 +195,7 @@ class MeanAroundMedian(NeedsHonestMajority):
     uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
-        """4f/(n − f) · (1 + κ of the median)."""
+        """Return κ = 4f/(n − f) · (1 + κ of the median); `_kappa_around` has the proof."""
         return _kappa_around(Median().kappa(n, f), n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
@@ -194,7 +203,7 @@ class MeanAroundMedian(NeedsHonestMajority):
         reducer = mean_around_reducer(
             trim=(n - 1) // 2, count=n - context.f, weights=context.weights
         )
-        return by_columns(reducer, vectors)
+        return map_column_blocks(reducer, vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return mean_around_reducer(trim=(n - 1) // 2, count=n - f)
@@ -212,14 +221,14 @@ class Phocas(Trimming):
     uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
-        """4f/(n − f) · (1 + κ of the trimmed mean), if b = f."""
+        """Return κ = 4f/(n − f) · (1 + κ of the trimmed mean); `_kappa_around` has the proof."""
         return _kappa_around(TrimmedMean(self.trim).kappa(n, f), n, f)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         b = self.removed_count(n, context.f)
         reducer = mean_around_reducer(trim=b, count=n - b, weights=context.weights)
-        return by_columns(reducer, vectors)
+        return map_column_blocks(reducer, vectors)
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         b = self.removed_count(n, f)
@@ -251,15 +260,19 @@ def _sparse_trimmed_mean(
     may_remain = np.bincount(indices)[indices] > trim
     groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
 
-    # The smallest values of a group are dropped only if the column has few zeros.
-    is_kept = _has_larger(groups, trim) & ~_has_larger(groups, n - trim)
+    # A value survives the trimming of its own end if its group has `trim` larger magnitudes. It is
+    # trimmed from the opposite end if there are n − `trim` of them, which requires a column with
+    # few zeros.
+    is_kept = _has_larger_values(groups, trim) & ~_has_larger_values(groups, n - trim)
     groups = groups[is_kept]
     magnitudes = magnitudes[is_kept]
 
     # Sum each group. np.add.reduceat would sum in a different order.
     is_first = np.ones(len(groups), bool)
     is_first[1:] = groups[1:] != groups[:-1]
-    sums = np.bincount(is_first.cumsum() - 1, magnitudes)
+    group_numbers = is_first.cumsum() - 1
+    sums = np.bincount(group_numbers, magnitudes)
+    del group_numbers  # it has one entry per value
     columns, sign_bits = np.divmod(groups[is_first], 2)
     is_positive = sign_bits == 0
 
@@ -279,24 +292,38 @@ def _group_ids(columns: Indices, values: Floats) -> Indices:
 def _kept_weights(
     columns: Indices, values: Floats, weights: Weights, total: int, trim: int
 ) -> Weights:
-    """The weight that each value keeps after both signs are trimmed from the outside in."""
+    """Return the weight that each value keeps when both ends of its column are trimmed.
+
+    Args:
+        columns: The coordinate of each value.
+        values: The concatenated values of all sparse vectors.
+        weights: The weight of each value, which is the weight of its vector.
+        total: The total weight W of the vectors.
+        trim: The weight to drop at each end.
+    """
     groups = _group_ids(columns, values)
     order = np.lexsort((-np.abs(values), groups))
     groups = groups[order]
     ordered = weights[order]
 
-    # The weight of the larger values in the same group.
+    # For each value, sum the weights of the larger magnitudes in its group: take a running sum over
+    # all groups, and subtract that sum at the first value of the group.
     larger = ordered.cumsum() - ordered  # may wrap around, but differences stay correct
     larger -= larger[np.searchsorted(groups, groups)]
 
+    # Counted from its end of the column, a value occupies `ordered` ranks, starting at `larger`.
+    # It keeps the part of that interval that lies between `low` and `high`.
     low, high = trim, total - trim
     kept = np.empty_like(weights)
     kept[order] = (larger + ordered).clip(low, high) - larger.clip(low, high)
     return kept
 
 
-def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
-    """Mark the sorted values that have `count` larger ones in their group."""
+def _has_larger_values(groups: Indices, count: int) -> NDArray[np.bool_]:
+    """Mark the values that have at least `count` larger magnitudes in their group.
+
+    `groups` must be in the order that `_sort_by_group` returns.
+    """
     has_larger = np.zeros(len(groups), bool)
     has_larger[count:] = groups[count:] == groups[: max(len(groups) - count, 0)]
     return has_larger
@@ -305,18 +332,19 @@ def _has_larger(groups: Indices, count: int) -> NDArray[np.bool_]:
 def _sort_by_group(columns: Indices, values: Floats) -> tuple[Indices, Floats]:
     """Sort by group, then by descending magnitude; return the groups and the magnitudes."""
     with np.errstate(over="ignore", under="ignore"):
-        singles = values.astype(np.float32)
-    fits_in_64_bits = (singles == values).all() and columns.max(initial=0) < 2**31
+        as_float32 = values.astype(np.float32)
+    fits_in_64_bits = (as_float32 == values).all() and columns.max(initial=0) < 2**31
     if not fits_in_64_bits:
         groups = _group_ids(columns, values)
         magnitudes = np.abs(values)
         order = np.lexsort((-magnitudes, groups))
         return groups[order], magnitudes[order]
 
-    # Sorting integers is many times faster. A key consists of the column, the sign bit, and the
-    # other 31 bits of the float32. Those order like the magnitude, so they are inverted.
+    # Sorting integers is many times faster. A key consists of the column, the sign bit, and the 31
+    # magnitude bits of the float32. The magnitude bits are inverted, so that larger magnitudes sort
+    # first.
     mask = _FLOAT32_MAGNITUDE_MASK
-    keys = (columns << 32) | (singles.view(np.uint32) ^ np.uint32(mask))
+    keys = (columns << 32) | (as_float32.view(np.uint32) ^ np.uint32(mask))
     keys.sort()
     magnitude_bits = ((keys & mask) ^ mask).astype(np.uint32)
     return keys >> 31, magnitude_bits.view(np.float32).astype(np.float64)

@@ -14,20 +14,30 @@ from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Vectors, weighted_sum
 
-# w_i ≥ 1, with a sum below 2^63.
+# The number of copies of each vector, shape (n,). Each is at least 1, and the sum is below 2^63.
 Weights = NDArray[np.int64]
 
 
 def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weights:
-    """Count how many of the first `count` ≤ W copies in a given order belong to each vector.
+    """Take `count` copies, going through the vectors in `order`, and count those of each vector.
 
-    `order` is a permutation of the n vectors, or an (m, n) matrix of permutations. The result has
-    the same shape and is indexed by vector.
+    For example, the order (1, 0, 2), the weights (3, 2, 4) and count = 3 give (1, 2, 0).
+
+    Args:
+        order: A permutation of the n vectors, or one permutation per row, shape (m, n).
+        weights: The number of copies of each vector, shape (n,).
+        count: The number of copies to take, at most W.
+
+    Returns:
+        An array with the shape of `order`, whose last axis is indexed by vector.
     """
     ordered = weights[order]
-    still_needed = count - (ordered.cumsum(axis=-1) - ordered)  # on reaching each vector
+    # On reaching a vector, `count` minus the copies of all earlier vectors are still needed.
+    still_needed = count - (ordered.cumsum(axis=-1) - ordered)
+    taken_in_order = np.minimum(np.maximum(still_needed, 0), ordered)
+
     taken = np.empty_like(ordered)
-    np.put_along_axis(taken, order, np.minimum(np.maximum(still_needed, 0), ordered), axis=-1)
+    np.put_along_axis(taken, order, taken_in_order, axis=-1)
     return taken
 
 
@@ -42,7 +52,10 @@ def mean_of_first(
 
 
 def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) -> NDArray[Any]:
-    """The `rank`-th smallest copy along the last axis, counting from 0."""
+    """Return the `rank`-th smallest value along the last axis, counting from 0.
+
+    The last axis has length n, and its i-th value counts `weights[i]` times.
+    """
     if weights is None:
         return np.partition(values, rank, axis=-1)[..., rank]
 
@@ -69,15 +82,16 @@ def tolerated_count(tolerate: int | float, n: int) -> int:
 
 
 def total_weight(weights: Weights | None, n: int) -> int:
-    """W, or n without weights."""
+    """Return the total weight W, or the number of vectors n if there are no weights."""
     return n if weights is None else int(weights.sum())
 
 
 def times_weights(values: NDArray[Any], weights: Weights | None) -> NDArray[Any]:
+    """Multiply the values by the weights; without weights, return `values` itself."""
     return values if weights is None else values * weights
 
 
-def of_rows(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
+def select_weights(weights: Weights | None, rows: NDArray[Any]) -> Weights | None:
     """The weights of the given rows; None without weights."""
     return None if weights is None else weights[rows]
 

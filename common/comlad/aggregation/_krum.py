@@ -1,4 +1,8 @@
-"""Krum, and the aggregators that build on its scores: Multi-Krum and Bulyan."""
+"""Krum, and the aggregators that build on its scores: Multi-Krum and Bulyan.
+
+The `kappa` methods return the robustness coefficient κ for n vectors x_i, f of which may be
+Byzantine; see `CertifiedAggregator`. In their proofs, x̄ is the mean of the honest vectors.
+"""
 
 import math
 from dataclasses import dataclass
@@ -7,7 +11,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Vectors, by_columns
+from comlad.aggregation._blocks import Floats, Vectors, map_column_blocks
 from comlad.aggregation._columns import mean_around_reducer
 from comlad.aggregation._copies import first_copies, mean_of_first
 from comlad.aggregation._distances import distance_blocks, squared_distances
@@ -32,10 +36,10 @@ class _KrumScores(Component):
         return None if 0 <= 2 * f < n else self._unmet("n > 2f", n, f)
 
     def kappa(self, n: int, f: int) -> float:
-        """6(1 + f/(n − 2f)) with n − f − 1 neighbors; 6(n − f)/(n − 2f − 1) with n − f − 2.
+        """Return κ = 6(n − f)/(m + 1 − f), where m is the number of neighbors in a score.
 
-        Let V be the mean of ‖x_i − x̄‖² over the honest i, and m the number of neighbors in a
-        score. The mean of the honest scores is at most 2(n − f)V, and so is the lowest score.
+        Proof: let V be the mean of ‖x_i − x̄‖² over the honest vectors. The mean of the honest
+        scores is at most 2(n − f)V, and so the lowest score is at most 2(n − f)V too.
         Among the chosen x_k and its m neighbors, t ≥ m + 1 − f vectors are honest. Summing
         ‖x_k − x̄‖² ≤ 2‖x_k − x_i‖² + 2‖x_i − x̄‖² over them gives t‖x_k − x̄‖² ≤ 6(n − f)V.
         """
@@ -47,7 +51,7 @@ class _KrumScores(Component):
         return n - f - 2 if self.neighbors == "n-f-2" else n - f - 1
 
     def _ranking(self, vectors: Vectors, context: Context) -> NDArray[np.intp]:
-        """The rows by ascending score, with ties in random order."""
+        """Return the row indices sorted by ascending Krum score, with ties in random order."""
         n = self._checked_count(vectors, context)
         weights = context.weights
         count = self._neighbor_count(n, context.f)
@@ -134,7 +138,7 @@ class Bulyan(Component):
         return None if 0 <= 4 * f <= n - 3 else self._unmet("n ≥ 4f + 3", n, f)
 
     def kappa(self, n: int, f: int) -> float:
-        """(√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
+        """Return κ = (√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
 
         m = 4(1 + f/(n − 4f))² is the κ of the median of n − 2f vectors. The proof holds for any
         selection. It contains a set T of n − 3f honest vectors, with variance V_T and mean x̄_T,
@@ -158,6 +162,8 @@ class Bulyan(Component):
         order = context.rng.permutation(n)  # breaks ties at random
         distances = squared_distances(vectors)[np.ix_(order, order)]
 
+        # Each step selects the vector with the lowest score, and removes it from `remaining`. The
+        # entries of `remaining` are positions in `order`.
         remaining = np.arange(n)
         while len(remaining) > 2 * f:
             others = len(remaining) - 1
@@ -166,11 +172,18 @@ class Bulyan(Component):
             remaining = np.delete(remaining, np.argmin(scores))
         selected = np.sort(np.delete(order, remaining))
 
-        mean = mean_around_reducer(trim=(len(selected) - 1) // 2, count=n - 4 * f)
-        return by_columns(lambda block: mean(block[selected]), vectors, rows=len(selected))
+        median_trim = (len(selected) - 1) // 2
+        reducer = mean_around_reducer(trim=median_trim, count=n - 4 * f)
+        return map_column_blocks(
+            lambda block: reducer(block[selected]), vectors, height=len(selected)
+        )
 
 
 def _scores(distances: Floats, count: int) -> Floats:
-    """Sum the squared distances to the `count` < n nearest neighbors, skipping a row's own 0."""
+    """Sum each row's squared distances to its `count` nearest neighbors.
+
+    `distances` has shape (m, n), and `count` is below n. The smallest entry of a row is the
+    vector's distance to itself, and is skipped.
+    """
     # A full sort sums equal distances in the same order, so ties are exact.
     return np.asarray(np.sort(distances, axis=1)[:, 1 : count + 1].sum(axis=1))

@@ -1,4 +1,9 @@
-"""Pre-aggregators: nearest-neighbor mixing (NNM), bucketing and norm clipping."""
+"""Pre-aggregators: nearest-neighbor mixing (NNM), bucketing and norm clipping.
+
+A pre-aggregator transforms the n vectors, f of which may be Byzantine, before the aggregator sees
+them. Its method `kappa_before` receives the aggregator's robustness coefficient κ, and returns the
+κ of the two together; see `CertifiedAggregator`.
+"""
 
 import math
 from abc import ABC, abstractmethod
@@ -10,7 +15,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, Vectors, by_columns
+from comlad.aggregation._blocks import Floats, Matrix, Vectors, map_column_blocks
 from comlad.aggregation._copies import first_copies, order_statistic
 from comlad.aggregation._distances import distance_blocks, is_tall, norms
 from comlad.aggregation._protocol import ColumnTransform, Component, Context, NeedsHonestMajority
@@ -37,7 +42,7 @@ class NearestNeighborMixing(Component):
         return n, f
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
-        """8f/(n − f) · (1 + κ), from Lemma 1 of the paper."""
+        """Return 8f/(n − f) · (1 + κ), the κ of NNM followed by the aggregator (Lemma 1)."""
         if not math.isfinite(kappa):
             return math.inf
         return 8 * f / (n - f) * (1 + kappa)
@@ -45,10 +50,10 @@ class NearestNeighborMixing(Component):
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         # Draw even if there are no ties, because the aggregator may use the generator next.
         order = context.rng.permutation(len(vectors))
-        blocks = self._weights(vectors, context, lambda: order)
+        blocks = self._mixing_blocks(vectors, context, lambda: order)
         if not is_tall(vectors):
             [(_, weights)] = blocks  # only a tall matrix has more than one block
-            return by_columns(Mixing(weights), vectors)
+            return map_column_blocks(Mixing(weights), vectors)
 
         mixed = np.empty(vectors.shape, vectors.dtype)
         for rows, weights in blocks:
@@ -58,25 +63,27 @@ class NearestNeighborMixing(Component):
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         # Most rounds have no ties, so draw the order only if it is needed, and at most once.
         draw_order = cache(lambda: context.rng.permutation(len(vectors)))
-        blocks = self._weights(vectors, context, draw_order)
+        blocks = self._mixing_blocks(vectors, context, draw_order)
         return Mixing(np.vstack([weights for _, weights in blocks]))
 
-    def _weights(
+    def _mixing_blocks(
         self, vectors: Matrix, context: Context, draw_order: Callable[[], NDArray[np.intp]]
     ) -> Iterator[tuple[slice, Vectors]]:
-        """Yield consecutive rows of the n×n mixing matrix and their entries.
+        """Yield the n×n mixing matrix in blocks of shape (m, n), each with its slice of rows.
 
-        `draw_order` returns the permutation of the vectors that breaks ties.
+        Row i holds the coefficients with which the vectors are averaged into output i. `draw_order`
+        returns the permutation of the vectors that breaks ties.
         """
         count = self._checked_count(vectors, context) - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         for rows, distances in distance_blocks(vectors, context.weights, only_order=True):
             if context.weights is None:
                 share = vectors.dtype.type(1 / count)
-                yield rows, _smallest(distances, count, draw_order) * share
+                yield rows, _mark_smallest(distances, count, draw_order) * share
             else:
                 order = draw_order()
-                nearest_first = order[np.argsort(distances[:, order], kind="stable")]
+                shuffled_positions = np.argsort(distances[:, order], kind="stable")
+                nearest_first = order[shuffled_positions]
                 copies = first_copies(nearest_first, context.weights, count)
                 yield rows, (copies / count).astype(vectors.dtype)
 
@@ -90,17 +97,18 @@ class Mixing:
     def __call__(self, block: Vectors) -> Vectors:
         return self.weights @ block
 
-    def without_copies(self) -> tuple["Mixing", tuple[int, ...]]:
-        """Deduplicate the rows; return the new mixing and the row counts, in ascending order.
+    def deduplicated(self) -> tuple["Mixing", tuple[int, ...]]:
+        """Return the mixing with only its distinct rows, and the multiplicity of each of them.
 
-        In high dimensions, most vectors share the same neighbors: those with the smallest norms.
+        The rows are sorted by ascending multiplicity. Duplicates are common in high dimensions,
+        where most vectors have the same neighbors: the vectors with the smallest norms.
         """
-        distinct, copies = np.unique(self.weights, axis=0, return_counts=True)
-        order = copies.argsort(kind="stable")
-        return Mixing(distinct[order]), tuple(copies[order].tolist())
+        distinct_rows, multiplicities = np.unique(self.weights, axis=0, return_counts=True)
+        order = multiplicities.argsort(kind="stable")
+        return Mixing(distinct_rows[order]), tuple(multiplicities[order].tolist())
 
 
-def _smallest(
+def _mark_smallest(
     distances: Floats, count: int, draw_order: Callable[[], NDArray[np.intp]]
 ) -> NDArray[np.bool_]:
     """Mark the `count` smallest values of every row, breaking ties in a random order."""
@@ -109,7 +117,8 @@ def _smallest(
     if np.count_nonzero(smallest) == count * len(smallest):
         return smallest
 
-    # In these rows, too many values equal the threshold. Keep the first ones in a random order.
+    # In some rows, too many values equal the threshold. Shuffle the columns of those rows, and keep
+    # only as many of the tied values as are needed.
     rows = np.flatnonzero(np.count_nonzero(smallest, axis=1) > count)
     order = draw_order()
     ordered = distances[rows][:, order]
@@ -150,7 +159,7 @@ class Bucketing(Component):
         return buckets, min(f, buckets)
 
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
-        return by_columns(self.column_transform(vectors, context), vectors)
+        return map_column_blocks(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         n = self._checked_count(vectors, context)
@@ -172,7 +181,10 @@ class Bucketing(Component):
 
 
 class _Clipper(Component, ABC):
-    """Scales vectors down to a norm limit; a vector with an infinite norm becomes 0."""
+    """A base class that scales each vector down to a maximum norm.
+
+    A vector with an infinite norm becomes 0.
+    """
 
     __slots__ = ()
     uses_weights = True
@@ -185,7 +197,7 @@ class _Clipper(Component, ABC):
         return n, f
 
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
-        return by_columns(self.column_transform(vectors, context), vectors)
+        return map_column_blocks(self.column_transform(vectors, context), vectors)
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         self._checked_count(vectors, context)
@@ -232,7 +244,7 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     """
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
-        """κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
+        """Return the combined coefficient κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
 
         Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and V' and x̄' their
         variance and mean after clipping. Let c ≤ k of them be clipped, and let D be the sum of the
@@ -253,5 +265,5 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
 
 
 def _clipped_count(n: int, f: int) -> int:
-    """k, in integer arithmetic. Fewer vectors are clipped if several norms equal the limit."""
+    """Return k = ⌊2f(n − f)/n⌋, the number of vectors that ARC clips if all norms differ."""
     return 2 * f * (n - f) // n

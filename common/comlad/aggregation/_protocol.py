@@ -1,4 +1,8 @@
-"""The interfaces of aggregators and pre-aggregators."""
+"""The interfaces of aggregators and pre-aggregators.
+
+n is the number of vectors, Q is their dimension, and f of them may be Byzantine. If the vectors
+have weights, the total weight W takes the place of n, and the Byzantine weight F that of f.
+"""
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, replace
@@ -45,12 +49,15 @@ class Context:
         return total_weight(self.weights, len(vectors))
 
     def ascending(self, scores: Floats) -> NDArray[np.intp]:
-        """The rows by ascending score, with ties in random order."""
+        """Return the row indices sorted by ascending score, with ties in random order."""
         order = self.rng.permutation(len(scores))
         return order[np.argsort(scores[order], kind="stable")]
 
     def without_equal_weights(self) -> "Context":
-        """If all weights equal w, return the unweighted context with f = ⌊F/w⌋."""
+        """Return an equivalent context without weights if all rows have the same weight w.
+
+        The new context has f = ⌊F/w⌋. If the weights differ or are None, `self` is returned.
+        """
         if self.weights is None or (self.weights != self.weights[0]).any():
             return self
         return replace(self, f=self.f // int(self.weights[0]), weights=None)
@@ -74,7 +81,7 @@ class Aggregator(Protocol):
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
-        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough.
+        """Return an error message if n vectors are too few for f Byzantine ones, otherwise None.
 
         It is called in every round, so it must be fast and must not raise.
         """
@@ -82,8 +89,8 @@ class Aggregator(Protocol):
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
         """Aggregate finite float32 or float64 vectors, shape (n, Q), into float64 of shape (Q,).
 
-        The rows are sorted by device ID and must not be modified. `Aggregation` calls this only if
-        there is no `shortfall`.
+        The rows are sorted by device ID and must not be modified. `Aggregation` calls this method
+        only if `shortfall` has returned None.
         """
 
 
@@ -92,14 +99,15 @@ class PreAggregator(Protocol):
 
     These members are optional, as are `uses_previous` and `uses_weights` (see `Aggregator`):
 
-    - `kappa_before(kappa, n, f)`: the combined κ, given the aggregator's κ for the output vectors.
-    - `column_transform(vectors, context)`: a `ColumnTransform` for these vectors, which avoids
-      materializing the output. It is used only before a coordinate-wise aggregator, which needs no
-      random numbers, so it may skip random draws.
+    - `kappa_before(kappa, n, f)`: returns the robustness coefficient of this pre-aggregator
+      followed by an aggregator whose own coefficient is `kappa`; see `CertifiedAggregator`.
+    - `column_transform(vectors, context)`: returns a `ColumnTransform` for these vectors, so that
+      the whole output is never stored. It may skip random draws, because it is used only before a
+      coordinate-wise aggregator, which needs no random numbers.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
-        """The reason why n vectors, f of them Byzantine, are too few; None if they are enough."""
+        """Return an error message if n vectors are too few for f Byzantine ones, otherwise None."""
 
     def output_counts(self, n: int, f: int) -> tuple[int, int]:
         """The number of output vectors, and how many of them may be Byzantine.
@@ -109,7 +117,10 @@ class PreAggregator(Protocol):
         """
 
     def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
-        """The transformed vectors, shape (n', Q), with the same dtype."""
+        """Transform vectors of shape (n, Q) into n' vectors with the same dimension and dtype.
+
+        n' is the first result of `output_counts`.
+        """
 
 
 @runtime_checkable
@@ -121,7 +132,7 @@ class CertifiedAggregator(Protocol):
     """
 
     def kappa(self, n: int, f: int) -> float:
-        """κ for n vectors, f of them Byzantine; infinite if none is proven."""
+        """Return κ for n vectors, f of which may be Byzantine; infinite if no bound is proven."""
 
 
 @runtime_checkable
@@ -143,11 +154,17 @@ class SparseAggregator(Protocol):
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
-        """Aggregate n sparse vectors into shape (Q,), with Q = `dimension`; assumes no `shortfall`.
+        """Aggregate n sparse vectors into a dense one, shape (`dimension`,).
 
-        `indices` and `values` are concatenated over all vectors; all other values are zero. With
-        weights, n is W and `context.weights` has one entry per value. `context.previous` covers the
-        same Q coordinates.
+        The caller has already checked that `shortfall` returns None.
+
+        Args:
+            indices: The coordinates of the values, concatenated over all vectors.
+            values: The values at those coordinates. All other coordinates of a vector are zero.
+            n: The number of vectors; with weights, their total weight W.
+            dimension: The number of coordinates in this call.
+            context: Its `weights` have one entry per value, not per vector. Its `previous` covers
+                only the coordinates of this call.
         """
 
 
@@ -164,7 +181,7 @@ class Component(Validated):
         return f"{type(self).__name__} requires {requirement}, but n = {n} and f = {f}"
 
     def _checked_count(self, vectors: Sized, context: Context) -> int:
-        """Return `context.count(vectors)`, or raise ConfigError if there is a `shortfall`."""
+        """Return n, or W with weights; raise ConfigError if it is too small for `context.f`."""
         n = context.count(vectors)
         require_enough(self.shortfall(n, context.f))
         return n

@@ -1,4 +1,8 @@
-"""Aggregators that compare each vector with a reference: a trusted vector, or the origin."""
+"""Aggregators that compare each vector with a reference: a trusted vector, or the origin.
+
+There are n vectors, f of which may be Byzantine. `CertifiedAggregator` defines the robustness
+coefficient κ. LAD is the method of Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv 2603.28780).
+"""
 
 import math
 from dataclasses import dataclass
@@ -14,7 +18,9 @@ from comlad.config import MomentumFactor
 from comlad.errors import ConfigError
 
 DeviceId = Annotated[int, lambda x: x >= 0, "must be a device ID"]
-MERGED_VECTORS = "a trusted device cannot be combined with a pre-aggregator that merges vectors"
+MERGED_VECTORS_MESSAGE = (
+    "a trusted device cannot be combined with a pre-aggregator that merges vectors"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +56,13 @@ class MoNNA(NeedsHonestMajority):
 
 
 def trusted_row(trusted: int, context: Context) -> int:
-    """The row of the trusted device; raises ConfigError if it is missing or has been merged."""
+    """Return the row index of the trusted device's vector.
+
+    Raises:
+        ConfigError: The vector is missing, or a pre-aggregator has merged it with others.
+    """
     if context.devices is None:
-        raise ConfigError(MERGED_VECTORS, key="trusted", code="conflict")
+        raise ConfigError(MERGED_VECTORS_MESSAGE, key="trusted", code="conflict")
     if trusted not in context.devices:
         require_enough(f"there is no vector from the trusted device {trusted}")
     return context.devices.index(trusted)
@@ -80,7 +90,8 @@ class NormThresholding(Component):
     def removed_count(self, n: int, f: int) -> int:
         if self.beta is None:
             return f
-        kept = math.ceil((1 - self.beta) * n - 1e-9)  # in floating point, (1 - 0.7) * 10 is above 3
+        # Subtract a margin before rounding up: in floating point, (1 - 0.7) * 10 is above 3.
+        kept = math.ceil((1 - self.beta) * n - 1e-9)
         return n - max(kept, 1)
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -121,19 +132,21 @@ class FLTrust(Component):
         self._checked_count(vectors, context)
         root = trusted_row(self.trusted, context)
         row_norms = norms(vectors)
-        divisors = np.where(row_norms > 0, row_norms, np.inf)  # a zero vector stays zero
-        direction = vectors[root] / divisors[root, None]
+        # Dividing a zero vector by infinity keeps it zero. Below, indexing with None keeps each
+        # divisor a float64 array, so that float32 vectors are divided in float64.
+        divisors = np.where(row_norms > 0, row_norms, np.inf)
+        trusted_direction = vectors[root] / divisors[root, None]
 
-        total = 0.0
+        weighted_total = 0.0
         total_trust = 0.0
         for row in np.delete(np.arange(len(vectors)), root):
             # Normalize first, since a product with a huge vector could overflow.
-            unit = vectors[row] / divisors[row, None]
-            cosine = float(unit @ direction)
+            unit_vector = vectors[row] / divisors[row, None]
+            cosine = float(unit_vector @ trusted_direction)
             if cosine > 0:
-                total = total + cosine * unit
+                weighted_total = weighted_total + cosine * unit_vector
                 total_trust += cosine
 
         if total_trust == 0:
             return np.array(vectors[root], np.float64)
-        return np.array(total * (row_norms[root] / total_trust), np.float64)
+        return np.array(weighted_total * (row_norms[root] / total_trust), np.float64)

@@ -1,4 +1,10 @@
-"""Iteratively reweighted means, including the filters FABA and CAF, which set weights to zero."""
+"""Iteratively reweighted means, including the filters FABA and CAF, which set weights to zero.
+
+Each aggregator returns a weighted mean of the n vectors x_i, f of which may be Byzantine. In this
+module, `weights` are the coefficients that an algorithm computes, and `copies` are the sample
+counts from `context.weights`. The `kappa` methods return the robustness coefficient κ; see
+`CertifiedAggregator`. In their proofs, x̄ is the mean of the honest vectors.
+"""
 
 import math
 from dataclasses import dataclass
@@ -8,12 +14,12 @@ import numpy as np
 
 from comlad.aggregation._blocks import Floats, Vectors, weighted_sum
 from comlad.aggregation._coordinate_wise import Median
-from comlad.aggregation._copies import as_factors, median_of, of_rows, order_statistic
+from comlad.aggregation._copies import as_factors, median_of, order_statistic, select_weights
 from comlad.aggregation._distances import (
     FactoredGram,
     central_row,
     finite_gram,
-    median_and_squares,
+    median_and_squared_distances,
     norms,
     squared_distances_to,
     squared_distances_to_mean,
@@ -22,7 +28,7 @@ from comlad.aggregation._protocol import Context, NeedsHonestMajority
 from comlad.config import PositiveFloat, PositiveInt
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
-_EXACT = 1000
+_EXACT_ITERATIONS = 1000
 # The default smoothing of the geometric median, relative to the radius of the majority.
 _RELATIVE_SMOOTHING = 1e-6
 # The geometric median stops when no weight changes by more than this fraction.
@@ -52,37 +58,41 @@ class GeometricMedian(NeedsHonestMajority):
             vectors at the origin slow down the first iterations.
     """
 
-    iterations: PositiveInt = _EXACT
+    iterations: PositiveInt = _EXACT_ITERATIONS
     smoothing: PositiveFloat | None = None
     start: Literal["median", "zero"] = "median"
 
     uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
-        """4(1 + f/(n − 2f))² for the exact geometric median (Allouah et al., AISTATS 2023).
+        """Return κ = 4(1 + f/(n − 2f))² (Allouah et al., AISTATS 2023).
 
-        It is infinite if the result may be inexact: with fewer iterations, a fixed ν or a zero
-        start.
+        The bound is proven for the exact geometric median. κ is therefore infinite with fewer
+        iterations than the default, with a fixed ν, or with `start = "zero"`.
         """
-        is_exact = self.start == "median" and self.iterations >= _EXACT and self.smoothing is None
+        is_exact = (
+            self.start == "median"
+            and self.iterations >= _EXACT_ITERATIONS
+            and self.smoothing is None
+        )
         return Median().kappa(n, f) if is_exact else math.inf
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
         rows, gram = finite_gram(vectors, context.weights)
         if self.start == "median" or isinstance(gram, FactoredGram):
-            _, squares = median_and_squares(vectors, context.weights)
+            _, squares_to_median = median_and_squared_distances(vectors, context.weights)
 
         # Find a small ball that contains more than half of the vectors.
         if isinstance(gram, FactoredGram):  # finding the central row would take n² distances
-            center = int(squares[rows].argmin())
-            squared_radius = float(order_statistic(squares, context.weights, n // 2))
+            center = int(squares_to_median[rows].argmin())
+            squared_radius = float(order_statistic(squares_to_median, context.weights, n // 2))
         else:
-            center, squared_radius = central_row(gram, of_rows(context.weights, rows))
+            center, squared_radius = central_row(gram, select_weights(context.weights, rows))
         if squared_radius == 0 and self.smoothing is None:  # most vectors are equal
             return np.array(vectors[rows[center]], np.float64)
 
-        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squares)
+        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squares_to_median)
         weights = self._weiszfeld_weights(
             gram,
             distances=distances_to_start[rows],
@@ -94,7 +104,14 @@ class GeometricMedian(NeedsHonestMajority):
     def _weiszfeld_weights(
         self, gram: Floats | FactoredGram, *, distances: Floats, copies: Floats, smoothing: float
     ) -> Floats:
-        """Iterate from the given distances to the initial z, and return the final α_i / Σ α_j."""
+        """Run the Weiszfeld iterations, and return the coefficients of the final z, shape (n,).
+
+        Args:
+            gram: The Gram matrix of the vectors, shape (n, n).
+            distances: The distance of each vector from the initial z, shape (n,).
+            copies: The sample count of each vector, shape (n,).
+            smoothing: ν, the lower limit on a distance.
+        """
         weights = np.zeros(len(copies))
         for _ in range(self.iterations):
             previous = weights
@@ -131,9 +148,9 @@ class MaximumCorrentropy(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
-        start, squares = median_and_squares(vectors, context.weights)
+        start, squared_distances = median_and_squared_distances(vectors, context.weights)
         if self.bandwidth is None:
-            variance = median_of(squares, context.weights)
+            variance = median_of(squared_distances, context.weights)
         else:
             variance = self.bandwidth * self.bandwidth  # may be infinite; ** would raise
         if variance == 0:  # most vectors are equal to the start
@@ -141,11 +158,11 @@ class MaximumCorrentropy(NeedsHonestMajority):
 
         rows, gram = finite_gram(vectors, context.weights)
         copies = as_factors(context.weights, len(vectors))[rows]
-        weights = _kernel(squares[rows], variance, copies)
+        weights = _kernel_weights(squared_distances[rows], variance, copies)
         for _ in range(self.iterations - 1):
-            squares = squared_distances_to_mean(gram, weights)
+            squared_distances = squared_distances_to_mean(gram, weights)
             previous = weights
-            weights = _kernel(squares, variance, copies)
+            weights = _kernel_weights(squared_distances, variance, copies)
             change = weights - previous
             squared_step = change @ gram @ change  # the squared distance by which z moves
             if squared_step <= _STEP_TOLERANCE**2 * variance:
@@ -153,11 +170,11 @@ class MaximumCorrentropy(NeedsHonestMajority):
         return weighted_sum(weights, vectors, rows)
 
 
-def _kernel(squares: Floats, variance: float, copies: Floats) -> Floats:
-    """The normalized kernel weights k_i / Σ k_j."""
+def _kernel_weights(squared_distances: Floats, variance: float, copies: Floats) -> Floats:
+    """Return the Gaussian kernel weights k_i / Σ k_j, shape (n,), where `variance` is σ²."""
     # Divide by the kernel of the nearest vector, because all k_i could underflow.
     with np.errstate(over="ignore"):
-        kernel = np.exp((squares.min() - squares) / (2 * variance)) * copies
+        kernel = np.exp((squared_distances.min() - squared_distances) / (2 * variance)) * copies
     return np.asarray(kernel / kernel.sum())
 
 
@@ -219,7 +236,7 @@ class FABA(NeedsHonestMajority):
     uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
-        """(f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
+        """Return κ = (f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
 
         Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and x_h the first honest
         vector that is removed; if there is none, the aggregate is x̄. At that point all honest and
@@ -244,8 +261,9 @@ class FABA(NeedsHonestMajority):
         final_count = n - context.f
         while count > final_count:
             # Recompute the mean: subtracting a huge vector would leave its rounding error behind.
-            squares = squared_distances_to_mean(gram, copies / count)
-            farthest = np.argmax(np.where(copies != 0, squares, -1))
+            squared_distances = squared_distances_to_mean(gram, copies / count)
+            # The value −1 keeps argmax away from the vectors that have been removed.
+            farthest = np.argmax(np.where(copies != 0, squared_distances, -1))
             # The farthest vector stays the farthest after one of its copies is removed.
             removed = min(int(copies[farthest]), count - final_count)
             copies[farthest] -= removed
@@ -270,7 +288,7 @@ class CAF(NeedsHonestMajority):
     uses_weights = True
 
     def kappa(self, n: int, f: int) -> float:
-        """2f/(n − 3f) · (1 + √(2(1 + ρ)))², where ρ = f/(n − 2f); infinite for n ≤ 3f.
+        """Return κ = 2f/(n − 3f) · (1 + √(2(1 + ρ)))² with ρ = f/(n − 2f); infinite if n ≤ 3f.
 
         Let λ_H be the top eigenvalue of the honest vectors, which is at most their variance. A step
         removes weight from each vector in proportion to c_i τ_i. If every step removed more
@@ -295,7 +313,7 @@ class CAF(NeedsHonestMajority):
         best_weights = weights
         lowest_eigenvalue = math.inf
         while weights.sum() > n - 2 * context.f:
-            eigenvalue, scores = _top_direction(np.asarray(gram), weights)
+            eigenvalue, scores = _outlier_scores(np.asarray(gram), weights)
             if eigenvalue < lowest_eigenvalue:
                 lowest_eigenvalue = eigenvalue
                 best_weights = weights
@@ -305,14 +323,20 @@ class CAF(NeedsHonestMajority):
         return weighted_sum(best_weights / best_weights.sum(), vectors, rows)
 
 
-def _top_direction(gram: Floats, weights: Floats) -> tuple[float, Floats]:
-    """Compute λ and each vector's τ_i / max τ, which is 0 for a vector of weight 0."""
-    shares = weights / weights.sum()
-    to_mean = gram @ shares
-    centered = gram - to_mean[:, None] - to_mean + shares @ to_mean
+def _outlier_scores(gram: Floats, weights: Floats) -> tuple[float, Floats]:
+    """Compute one step of CAF from the Gram matrix and the current weights c_i.
 
-    # The covariance Σ p_i y_i y_iᵀ has the eigenvalues of the n×n matrix √p_i ⟨y_i, y_j⟩ √p_j,
-    # and v = Σ √p_i u_i y_i / √λ for an eigenvector u of that matrix.
+    Returns:
+        The top eigenvalue λ of the weighted covariance, and the score τ_i / max τ of each vector,
+        shape (n,). A vector with weight 0 has the score 0.
+    """
+    shares = weights / weights.sum()
+    products_with_mean = gram @ shares
+    centered = gram - products_with_mean[:, None] - products_with_mean + shares @ products_with_mean
+
+    # Let y_i = x_i − µ, and let p_i be the shares. The Q×Q covariance Σ p_i y_i y_iᵀ has the same
+    # nonzero eigenvalues as the n×n matrix √p_i ⟨y_i, y_j⟩ √p_j. If u is the top eigenvector of the
+    # n×n matrix, the top eigenvector of the covariance is v = Σ √p_i u_i y_i / √λ.
     roots = np.sqrt(shares)
     eigenvalues, eigenvectors = np.linalg.eigh(roots[:, None] * centered * roots)
     projections = np.abs(centered @ (roots * eigenvectors[:, -1]))

@@ -1,4 +1,9 @@
-"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine."""
+"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine.
+
+A device *reports* its number of samples, and a Byzantine device can report any number. The operator
+can limit the weights in two ways. A *certified* count is an upper limit that the operator sets for
+one device. A *cap* limits the fraction of the total weight W that any device can have.
+"""
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
@@ -14,10 +19,11 @@ from comlad.aggregation._copies import Weights, tolerated_count
 from comlad.config import require
 from comlad.errors import ConfigError
 
+# The description of a valid sample count, for error messages.
 SAMPLE_COUNT = "an integer from 1 to 2^53"
 
-_REMEDY = "set `samples` to certified counts, or set `cap` to limit each weight"
-_MAX_REPEATS = 10  # the maximum number of devices that get the same warning
+_LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
+_MAX_SIMILAR_WARNINGS = 10  # the maximum number of devices that get the same warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +32,13 @@ class Weighting:
 
     Args:
         weights: The weight of each device.
-        tolerate: The fraction of the samples, or the number of devices, that may be Byzantine. A
-            number assumes that the largest devices are Byzantine.
-        overstated: The reported and the certified count of each device that reports too many.
+        tolerate: The fraction of the samples (a float), or the number of devices (an int), that may
+            be Byzantine. An int allows for the devices with the largest weights.
+        overstated: Maps each device that reports more samples than it is certified for to the pair
+            (reported count, certified count).
         noun: The word for a device in messages.
         is_unbounded: True if a device can obtain any weight by reporting it.
-        capped: The sample count of each device whose weight a cap has lowered.
+        capped: Maps each device whose weight the cap has lowered to its weight before the cap.
         has_default_cap: True if the cap was derived from `tolerate` instead of set by the user.
     """
 
@@ -65,7 +72,8 @@ class Weighting:
             cap: The maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
                 arXiv 2004.04986).
             noun: The word for a device in messages.
-            are_measured: True if the counts do not come from the devices, and so cannot be false.
+            are_measured: True if the caller has counted the samples itself, so that the counts can
+                be trusted.
             caps_by_default: Apply `_default_cap` if `tolerate` is a positive number of devices,
                 and nothing else limits the counts.
         """
@@ -92,12 +100,13 @@ class Weighting:
             capped = {device: weight for device, weight in weights.items() if weight > limit}
             weights = {device: min(weight, limit) for device, weight in weights.items()}
 
+        is_uncapped = not has_default_cap and cap in (None, 1)
         return cls(
             weights=dict(sorted(weights.items())),
             tolerate=tolerate,
             overstated=overstated,
             noun=noun,
-            is_unbounded=not (are_verified or has_default_cap) and cap in (None, 1),
+            is_unbounded=is_uncapped and not are_verified,
             capped=dict(sorted(capped.items())),
             has_default_cap=has_default_cap,
         )
@@ -108,7 +117,10 @@ class Weighting:
         return sum(self.weights.values())
 
     def byzantine(self, faulty: Iterable[Any] = ()) -> int:
-        """F, the weight that may be Byzantine, after subtracting the known `faulty` devices."""
+        """Return the weight F that may be Byzantine.
+
+        The devices in `faulty` are already known to be Byzantine, so their weights are subtracted.
+        """
         if isinstance(self.tolerate, Integral):
             descending = sorted(self.weights.values(), reverse=True)
             weight = sum(descending[: int(self.tolerate)])
@@ -118,14 +130,18 @@ class Weighting:
         return max(weight - faulty_weight, 0)
 
     def of_devices(self, devices: Iterable[Any]) -> Weights:
-        """The weights of the given devices, for a `Context`; raises ConfigError on overflow."""
+        """Return an array of the given devices' weights, in the same order, for a `Context`.
+
+        Raises:
+            ConfigError: The sum of these weights does not fit in an int64.
+        """
         weights = [self.weights[device] for device in devices]
         total = sum(weights)
         require(total < 2**63, "the total weight", total, "must be below 2^63")
         return np.array(weights, np.int64)
 
     def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
-        """The reason why these weights cannot be aggregated robustly; None if they can.
+        """Return an error message if these weights cannot be aggregated robustly, otherwise None.
 
         `key` is the name under which the user sets `tolerate`.
         """
@@ -152,6 +168,8 @@ class Weighting:
     def _advice(self, key: str, count: int) -> str:
         """Suggest settings for the case that the `count` largest devices have half the samples."""
         descending = sorted(self.weights.values(), reverse=True)
+        # The `count` largest devices cannot be tolerated. The heaviest `count` of the other devices
+        # determine the fraction that would tolerate any `count` of those others.
         next_largest = sum(descending[count : 2 * count])
         percent = (100 * next_largest + self.total - 1) // self.total  # rounded up
         share = percent / 100
@@ -165,7 +183,8 @@ class Weighting:
         if 2 * count < n:
             advice += f", or turn weights off to tolerate any {count} of the {n}"
         if self.is_unbounded:  # a lower tolerance would let a false sample count take over the run
-            advice = f"if a sample count may be false, {_REMEDY}. Only if all are true, {advice}"
+            precaution = f"if a sample count may be false, {_LIMIT_ADVICE}"
+            advice = f"{precaution}. Only if all are true, {advice}"
         return advice
 
     def check(self, aggregation: Aggregation, key: str) -> None:
@@ -176,7 +195,12 @@ class Weighting:
             raise ConfigError(reason, key=dotted_key)
 
     def unprotected(self, aggregation: Aggregation) -> list[Any]:
-        """The devices whose weight exceeds F, or half of the total if the aggregator ignores F."""
+        """Return the devices that are so heavy that the aggregator cannot defend against them.
+
+        The limit is the weight that the aggregator tolerates: F, or the weight that a parameter
+        such as `trim` removes. If it has no such limit, a device with at least half of the total is
+        too heavy.
+        """
         limit = self._tolerated_weight(aggregation)
         if limit is None:
             limit = (self.total - 1) // 2
@@ -185,27 +209,31 @@ class Weighting:
     def warnings(self, aggregation: Aggregation) -> list[str]:
         """Warn about devices that overstate their samples, are capped, or remain too large."""
         overstated = [
-            f"{self.noun} {device} reports {reported:,} samples but is certified for only {most:,}"
-            for device, (reported, most) in self.overstated.items()
+            f"{self.noun} {device} reports {reported:,} samples "
+            f"but is certified for only {certified:,}"
+            for device, (reported, certified) in self.overstated.items()
         ]
         limited = _truncated(overstated) + _truncated(self._cap_warnings())
-        if aggregation == Aggregation(Mean()) or not self.weights:  # nobody expects protection
+        # The plain mean promises no robustness, so there is no point in warning about its limits.
+        if aggregation == Aggregation(Mean()) or not self.weights:
             return limited
 
         general = []
         if warning := aggregation.warning(self.total, self.byzantine(), "samples"):
             general.append(warning)
         if self.is_unbounded:
-            general.append(f"any {self.noun} can overstate its samples to gain weight; {_REMEDY}")
+            general.append(
+                f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}"
+            )
 
         tolerated = self._tolerated_weight(aggregation)
         if tolerated is None:
-            limit = "which is at least half"
+            comparison = "which is at least half"
         else:
-            limit = f"more than the {self._percent(tolerated)} that may be Byzantine"
+            comparison = f"more than the {self._percent(tolerated)} that may be Byzantine"
         unprotected = [
             f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
-            f"{limit}; the aggregator cannot defend against it"
+            f"{comparison}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
         return general + limited + _truncated(unprotected)
@@ -236,7 +264,10 @@ class Weighting:
 
 
 def check_tolerance(key: str, value: Any) -> None:
-    """Raise ConfigError unless the value is a number of devices or a fraction below 0.5."""
+    """Raise ConfigError unless `value` is a valid f: a count, or a fraction below 0.5.
+
+    `key` is the name of the setting in the error message.
+    """
     is_count = isinstance(value, Integral)
     is_fraction = isinstance(value, Real) and value < 0.5
     is_valid = (is_count or is_fraction) and value >= 0
@@ -250,29 +281,35 @@ def is_sample_count(value: Any) -> bool:
 
 
 def _default_cap(f: int, n: int) -> float:
-    """The cap under which any f devices hold less than a third of the weight, if n > 3f.
+    """Return the cap under which any f devices hold less than a third of the weight, if n > 3f.
 
-    They can then neither outweigh the others nor block a round by staying silent. `n` counts only
-    the devices that have reported a count. If n ≤ 3f + 1, the cap makes all weights equal.
+    Those f devices can then neither outweigh the others nor block a round by staying silent. `n`
+    counts only the devices that have reported a count. If n ≤ 3f + 1, the cap makes all weights
+    equal.
     """
     return 1 / min(3 * f + 1, n)
 
 
 def _weight_limit(weights: Collection[int], cap: float) -> int:
-    """The largest t with t ≤ cap · Σ min(w_i, t); 1 if there are too few devices for any t."""
+    """Return the largest weight t that a device may keep under the cap.
+
+    Lowering the weights w_i to t also lowers their total, so t is the largest integer with t ≤ cap
+    · Σ min(w_i, t). The result is 1 if there are too few devices for any t to satisfy this.
+    """
 
     def exceeds(limit: int) -> bool:
         capped_total = sum(min(weight, limit) for weight in weights)
         return limit > tolerated_count(float(cap), capped_total)
 
-    # The limits start at 1, so the index of the first one that exceeds the cap is the last valid t.
+    # The valid limits are 1, 2, …, t, so t equals their number.
     limits = range(1, max(weights) + 1)
-    return max(bisect_left(limits, True, key=exceeds), 1)
+    valid_limit_count = bisect_left(limits, True, key=exceeds)
+    return max(valid_limit_count, 1)
 
 
 def _truncated(warnings: list[str]) -> list[str]:
-    """Replace all but the first `_MAX_REPEATS` warnings with a note."""
-    shown = warnings[:_MAX_REPEATS]
+    """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note."""
+    shown = warnings[:_MAX_SIMILAR_WARNINGS]
     hidden = len(warnings) - len(shown)
     if hidden:
         shown.append(f"{hidden} similar warnings are not shown")

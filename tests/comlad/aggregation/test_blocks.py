@@ -8,7 +8,7 @@ from rule_samples import apply
 from samples import fresh_rng
 
 from comlad.aggregation import Aggregation
-from comlad.aggregation._blocks import _LARGE, by_columns, weighted_sum
+from comlad.aggregation._blocks import _MIN_VALUES_FOR_THREADS, map_column_blocks, weighted_sum
 
 NNM = {"kind": "nnm"}
 MAIN_RULES: list[dict[str, Any]] = [
@@ -22,7 +22,7 @@ MAIN_RULES: list[dict[str, Any]] = [
 def test_computes_every_column_once(dimension: int) -> None:
     vectors = fresh_rng().integers(-9, 9, (10, dimension)).astype(np.float32)
 
-    sums = by_columns(lambda block: block.sum(axis=0), vectors)
+    sums = map_column_blocks(lambda block: block.sum(axis=0), vectors)
 
     assert (sums == vectors.sum(axis=0)).all()
     assert (weighted_sum(np.ones(10), vectors) == sums).all()
@@ -34,7 +34,9 @@ class TestLargeVectors:
     def test_do_not_depend_on_the_number_of_cores(
         self, table: dict[str, Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        vectors = fresh_rng().standard_normal((10, _LARGE // 10 + 1), dtype=np.float32)
+        vectors = fresh_rng().standard_normal(
+            (10, _MIN_VALUES_FOR_THREADS // 10 + 1), dtype=np.float32
+        )
         rule = Aggregation.from_table(table)
         results = set()
 

@@ -12,7 +12,7 @@ from rule_samples import RULES, WEIGHTED, apply, random_vectors
 from samples import fresh_rng, name_of
 
 from comlad.aggregation import AGGREGATORS, Aggregation, Context, aggregate
-from comlad.aggregation._blocks import WIDE
+from comlad.aggregation._blocks import WIDE_BLOCK_COLUMNS
 from comlad.aggregation._coordinate_wise import Median
 
 MEDIAN_NORM = {"kind": "mean", "before": [{"kind": "clipping", "limit": "median"}]}
@@ -74,7 +74,7 @@ def test_if_all_agree_that_is_the_result(dtype: type[np.floating[Any]]) -> None:
 
 
 @pytest.mark.parametrize("kind", ["trimmed-mean", "median", "meamed"])
-@pytest.mark.parametrize("width", [40, 2 * WIDE + 3])
+@pytest.mark.parametrize("width", [40, 2 * WIDE_BLOCK_COLUMNS + 3])
 def test_sorts_equal_values_and_zeros_of_both_signs(kind: str, width: int) -> None:
     vectors = fresh_rng().choice(np.array([-2, -1, -0.0, 0, 1, 3], np.float32), (5, width))
     case = vectors, [1, 4, 2, 2, 3], 3

@@ -104,7 +104,7 @@ def test_agrees_with_the_whole_matrix(
 
     blocked = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
 
-    monkeypatch.setattr(_distances, "MANY", N)
+    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", N)
     whole = aggregate(vectors, rule, 0.25, weights=weights, rng=0)
     assert np.isfinite(blocked).all()
     np.testing.assert_allclose(blocked, whole, 1e-13, 1e-6 if name == "float32" else 1e-9)
@@ -124,7 +124,7 @@ def test_breaks_ties_in_the_same_order_in_every_block(
     reseeded = nnm(vectors, contexts(1))
     transformed = nnm.column_transform(vectors, contexts(0))(vectors)
 
-    monkeypatch.setattr(_distances, "MANY", N)
+    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", N)
     np.testing.assert_allclose(mixed, nnm(vectors, contexts(0)), atol=1e-13)
     np.testing.assert_allclose(mixed, transformed, atol=1e-13)
     assert np.abs(mixed - reseeded).max() > 1e-3
@@ -162,7 +162,7 @@ def test_caf_expands_the_factored_matrix(monkeypatch: pytest.MonkeyPatch) -> Non
     vectors = normal(3, n=30)
     whole = aggregate(vectors, "caf", 5)
 
-    monkeypatch.setattr(_distances, "MANY", 10)
+    monkeypatch.setattr(_distances, "MAX_DENSE_GRAM_ROWS", 10)
 
     np.testing.assert_allclose(aggregate(vectors, "caf", 5), whole, atol=1e-12)
 
