@@ -1,8 +1,11 @@
 """Gradient codes, which assign data subsets to devices and combine their gradients.
 
-Redundant subsets make the honest vectors more similar (LAD), or let the server decode the exact
-mean despite Byzantine devices (DRACO). Read `_protocol.py` first for the interfaces, then
-`_cyclic.py` for the simplest code.
+With a gradient code, several devices compute the gradient of each subset. This redundancy has two
+uses. In LAD (Li, Allouah, Guerraoui, Skoglund and Xiao, arXiv 2603.28780), it makes the honest
+vectors more similar, which helps a robust aggregator. In DRACO (Chen, Wang, Charles and
+Papailiopoulos, ICML 2018), it lets the server decode the exact mean despite Byzantine devices.
+
+Read `_protocol.py` first for the interfaces, then `_cyclic.py` for the simplest code.
 """
 
 from comlad.coding._cyclic import Cyclic, possible_subsets

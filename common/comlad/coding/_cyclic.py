@@ -1,4 +1,9 @@
-"""The cyclic gradient code of LAD."""
+"""The cyclic gradient code of LAD.
+
+LAD is the method of Li, Allouah, Guerraoui, Skoglund and Xiao, "Byzantine-Robust and
+Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Coding", arXiv
+2603.28780. There are N devices and N data subsets, and f_k is the loss on subset k.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,12 +17,12 @@ from comlad.coding._protocol import Coding, Indices
 from comlad.config import PositiveInt, Validated, require
 
 # The number of gradient values that are copied at a time, chosen to fit in the cache.
-_MAX_COPIED = 2**16
+_MAX_COPIED_VALUES = 2**16
 
 
 @dataclass(frozen=True, slots=True)
 class Cyclic(Validated):
-    """The cyclic gradient code of LAD: each device averages d gradients (LAD, Section IV, eq. 5).
+    """A cyclic gradient code in which each device averages d gradients (LAD, Section IV, eq. 5).
 
     Each round assigns a random task T_i to device i, and independently draws a permutation p of the
     subsets. The device sends the mean of ∇f_{p_k}(x) over k = T_i, …, T_i + d − 1, modulo N.
@@ -50,12 +55,14 @@ class Cyclic(Validated):
     def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
         if self.tasks == "fixed":
             return np.arange(devices), np.arange(devices)
-        tasks = rng.permutation(devices)
+        task_of_device = rng.permutation(devices)
         permutation = rng.permutation(devices)
-        return tasks, permutation
+        return task_of_device, permutation
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
-        subsets = permutation.take(tasks[:, None] + np.arange(self.load), mode="wrap")
+        # The argument `tasks` holds task indices, whereas the field `self.tasks` is the mode.
+        positions = tasks[:, None] + np.arange(self.load)  # shape (M, d)
+        subsets = permutation.take(positions, mode="wrap")
         return np.sort(subsets)  # with d = N, this makes all honest vectors bitwise identical
 
     def encode(
@@ -71,23 +78,34 @@ class Cyclic(Validated):
         coded = np.empty((len(rows), dimension), gradients.dtype)
         # Both paths below sum the gradients sequentially, in the order of `rows`. Q = 1 cannot be
         # batched, because numpy sums a single column in a different order.
-        batch_size = _MAX_COPIED // (self.load * dimension) if dimension > 1 else 0
-        if batch_size > 0:
+        values_per_task = self.load * dimension
+        can_batch = dimension > 1 and values_per_task <= _MAX_COPIED_VALUES
+        if can_batch:
+            batch_size = _MAX_COPIED_VALUES // values_per_task
             for start in range(0, len(rows), batch_size):
                 batch = slice(start, start + batch_size)
-                np.add.reduce(gradients.take(rows[batch].T, axis=0), axis=0, out=coded[batch])
+                terms = gradients.take(rows[batch].T, axis=0)  # shape (d, batch size, Q)
+                np.add.reduce(terms, axis=0, out=coded[batch])
+                del terms  # so that the next batch reuses this memory, which is in the cache
                 coded[batch] /= self.load
         else:
             for vector, (first, second, *others) in zip(coded, rows, strict=True):
                 np.add(gradients[first], gradients[second], out=vector)
                 for other in others:
                     np.add(vector, gradients[other], out=vector)
-                np.divide(vector, self.load, out=vector)  # while it is in the cache
+                # Divide each vector right away, while it is still in the cache.
+                np.divide(vector, self.load, out=vector)
         return coded
 
 
 def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indices:
-    """The sorted subsets that can ever be assigned to these devices, out of N = `count`."""
+    """Return the sorted indices of all subsets that can ever be assigned to some devices.
+
+    Args:
+        coding: The gradient code of the run.
+        devices: The IDs of the devices in question.
+        count: N, the number of devices and of subsets in the run.
+    """
     if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw differently
         # The server calls this for every join, so the time must not depend on N.
         subsets: set[int] = set()

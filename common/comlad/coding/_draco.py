@@ -1,4 +1,9 @@
-"""DRACO's gradient codes, from which the server decodes the exact mean: repetition and cyclic."""
+"""DRACO's gradient codes, from which the server decodes the exact mean: repetition and cyclic.
+
+The codes are from Chen, Wang, Charles and Papailiopoulos, "DRACO: Byzantine-resilient Distributed
+Training via Redundant Gradients", ICML 2018. There are N devices and N data subsets. Each device
+computes r gradients of dimension Q, and the server corrects up to s = ⌊(r − 1)/2⌋ wrong vectors.
+"""
 
 from bisect import bisect_left
 from collections import Counter
@@ -16,7 +21,7 @@ from comlad.config import Validated, require
 from comlad.errors import ConfigError
 
 # The number of gradient values that are copied at a time.
-_MAX_COPIED = 2**18
+_MAX_COPIED_VALUES = 2**18
 _Tolerance = Annotated[float, lambda x: 1e-15 <= x <= 1e-2, "must be between 1e-15 and 0.01"]
 
 
@@ -76,7 +81,8 @@ class DracoRepetition(Draco):
         self, gradients: NDArray[np.float64], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[np.float64]:
         coded = np.empty((len(rows), gradients.shape[1]), gradients.dtype)
-        means: dict[bytes, NDArray[np.float64]] = {}  # computed once per group
+        # All tasks of a group have the same subsets, so compute each group's mean only once.
+        means: dict[bytes, NDArray[np.float64]] = {}
         for i, members in enumerate(rows):
             key = members.tobytes()
             if key not in means:
@@ -86,22 +92,29 @@ class DracoRepetition(Draco):
 
     @np.errstate(over="ignore", invalid="ignore")
     def decode(self, received: ReceivedVectors) -> DecodingResult:
+        """Take a majority vote in each group, and average the winning vectors.
+
+        Decoding fails if any group has no majority. The state holds `largest`, the largest
+        magnitude of a value that an honest device is known to have reached so far in the run.
+        """
         max_byzantine = self.max_byzantine(received.device_count)
         vectors = received.vectors
         groups = received.tasks // self.load
-        sizes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))  # the largest magnitudes
+        # The largest absolute value in each vector, computed without copying the vectors.
+        magnitudes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))
         largest = float(received.state.get("largest", 0.0))
         failed = DecodingResult(mean=None, suspects=(), state=received.state)
 
         majorities = []
         agreeing_rows: set[int] = set()
         for group in range(received.device_count // self.load):
-            members = np.flatnonzero((groups == group) & np.isfinite(sizes))
+            members = np.flatnonzero((groups == group) & np.isfinite(magnitudes))
             if len(members) <= max_byzantine:
                 return failed
-            # Byzantine devices cannot widen the bound: an honest vector is at least this large.
-            honest_size = float(np.sort(sizes[members])[-1 - max_byzantine])
-            largest = max(largest, honest_size)
+            # At most s members are Byzantine, so some honest member reaches the (s + 1)-th largest
+            # magnitude. Attackers therefore cannot inflate the rounding bound.
+            honest_magnitude = float(np.sort(magnitudes[members])[-1 - max_byzantine])
+            largest = max(largest, honest_magnitude)
             vote = _vote(vectors[members], max_byzantine, bound=received.rounding * largest)
             if vote is None:
                 return failed
@@ -119,34 +132,45 @@ class DracoRepetition(Draco):
 
 
 class _GroupVote(NamedTuple):
-    majority: NDArray[np.float64]  # shape (Q,)
-    agrees: NDArray[np.bool_]  # for each vector of the group
+    """The result of the majority vote in one group."""
+
+    majority: NDArray[np.float64]  # the winning vector, shape (Q,)
+    agrees: NDArray[np.bool_]  # for each vector of the group, whether it matches the winner
 
 
 def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _GroupVote | None:
     """Find a group's majority vector; None if there is none, or if it is not unique.
 
-    `bound` is τ, the largest difference between two honest vectors in any coordinate.
+    Args:
+        vectors: The vectors of the group, one per row.
+        max_byzantine: The number s of vectors that may be wrong. A vector needs more than s votes.
+        bound: τ, the largest difference between two honest vectors in any coordinate.
     """
 
     def distances(vector: NDArray[np.float64]) -> NDArray[np.float64]:
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
-    # Prefer identical vectors: an honest device sent these bits, so attackers have no effect.
+    # First count only identical vectors as votes. If there are more than s copies, an honest device
+    # has sent exactly these bits, so attackers have no effect on the result.
     contents = [vector.tobytes() for vector in vectors]
     copies = Counter(contents)
-    supported = [contents.index(bits) for bits, count in copies.items() if count > max_byzantine]
-    if not supported:
+    supported_rows = [
+        contents.index(bits) for bits, count in copies.items() if count > max_byzantine
+    ]
+    # Otherwise, every vector within τ counts as a vote.
+    if not supported_rows:
         votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]
-        supported = [row for row, count in enumerate(votes) if count > max_byzantine]
-    if not supported:
+        supported_rows = [row for row, count in enumerate(votes) if count > max_byzantine]
+    if not supported_rows:
         return None
 
-    is_unique = len(supported) == 1
-    majority = vectors[supported[0]] if is_unique else np.median(vectors[supported], axis=0)
+    is_unique = len(supported_rows) == 1
+    majority = (
+        vectors[supported_rows[0]] if is_unique else np.median(vectors[supported_rows], axis=0)
+    )
     # A vector with enough votes is within τ of an honest one, and so within 2τ of all honest ones.
     agrees = distances(majority) <= 2 * bound
-    if not agrees[supported].all():
+    if not agrees[supported_rows].all():
         return None
     return _GroupVote(majority, agrees)
 
@@ -198,7 +222,7 @@ class DracoCyclic(Draco):
         return dimension if self.values == "real" else 2 * dimension
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
-        """The subsets of each task, in the order of the weights."""
+        """Return the subsets of each task, shape (M, r); column t gets the weight c_t."""
         return permutation.take(tasks[:, None] + np.arange(self.load), mode="wrap")
 
     def encode(
@@ -209,11 +233,12 @@ class DracoCyclic(Draco):
         parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
         coded = np.empty((len(rows), len(parts), dimension))
 
-        batch_size = max(1, _MAX_COPIED // dimension)
+        batch_size = max(1, _MAX_COPIED_VALUES // dimension)
         for start in range(0, len(rows), batch_size):
             batch = rows[start : start + batch_size]
             sums = np.zeros((len(parts), len(batch), dimension))  # summing in `coded` is 2× slower
-            # A matrix product could round a row differently depending on the number of rows.
+            # Add one term at a time. A matrix product could round a row differently depending on
+            # the number of rows, and the result must not depend on the other tasks.
             for t, members in enumerate(batch.T):
                 selected = gradients.take(members, axis=0)
                 for total, part in zip(sums, parts, strict=True):
@@ -224,8 +249,12 @@ class DracoCyclic(Draco):
     def decode(self, received: ReceivedVectors) -> DecodingResult:
         """Locate the erroneous vectors, and decode the mean without them.
 
-        The state holds this round's `suspects`, the `largest` typical norm of the run so far, and
-        whether the fit was `inexact`, which means that it needed the rounding bound.
+        The decoder first allows the configured `tolerance` (strict), and then the rounding
+        differences between devices (lenient). The state has three entries:
+
+        - `suspects`: the IDs of the devices whose vectors were wrong in this round.
+        - `largest`: the largest typical norm of a vector so far in the run.
+        - `inexact`: true if this round's vectors needed the lenient tolerance.
         """
         code = reed_solomon_code(received.device_count, self.load)
         missing = np.setdiff1d(np.arange(code.n), received.tasks)
@@ -235,21 +264,22 @@ class DracoCyclic(Draco):
         if strict is None:
             return failed
 
-        largest = max(strict.size, float(received.state.get("largest", 0.0)))
-        lenient = strict.with_tolerance(received.rounding, largest)
-        # A failed search is slow, so skip the strict attempt while hosts round differently.
+        largest = max(strict.unscaled_norm, float(received.state.get("largest", 0.0)))
+        lenient = strict.with_tolerance(received.rounding, largest_norm=largest)
+        # A failed search is slow, so skip the strict tolerance if it failed in the last round.
         skips_strict = lenient is strict or received.state.get("inexact")
-        attempts = [lenient] if skips_strict else [strict, lenient]
+        tolerance_levels = [lenient] if skips_strict else [strict, lenient]
 
         devices = np.array(received.devices, np.int64)
         was_suspect = np.isin(devices, received.state.get("suspects", ()))
         try:
-            fit = decode(attempts, received.tasks[was_suspect], received.rng)
+            fit = decode(tolerance_levels, received.tasks[was_suspect], received.rng)
         except np.linalg.LinAlgError:  # a singular matrix or no convergence; never observed
             return failed
         if fit is None:
             return failed
 
+        # `is_wrong` is indexed by task. A row that only rounds differently is not a suspect.
         is_wrong = np.zeros(code.n, bool)
         is_wrong[fit.excluded] = True
         is_wrong[lenient.explained_by_rounding(fit)] = False
@@ -271,7 +301,10 @@ class DracoCyclic(Draco):
         return received.vectors[:, :dimension]
 
     def _rows(self, received: ReceivedVectors) -> ComplexArray:
-        """The received vectors in the order of the code's rows; missing ones are zero."""
+        """Arrange the received vectors by task as complex rows, shape (N, Q).
+
+        The rows of missing devices are zero.
+        """
         real = self.unbiased_estimates(received)
         dimension = real.shape[1]
         rows = np.zeros((received.device_count, dimension), np.complex128)

@@ -1,4 +1,9 @@
-"""The interface of gradient codes."""
+"""The interface of gradient codes.
+
+A gradient code determines which data subsets each device processes in a round, and how the device
+combines their gradients into one *coded vector*. There are N devices and N data subsets, and each
+gradient has dimension Q. All indices start at 0.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,8 +19,9 @@ Indices = NDArray[np.intp]
 class Coding(Protocol):
     """A configured gradient code: a frozen dataclass whose fields are its parameters.
 
-    There are N devices and N data subsets. A task is a row of the N×N task matrix, which lists the
-    subsets that a device computes. All indices start at 0.
+    In each round, every device gets a *task*, which is an integer from 0 to N − 1. The code assigns
+    d positions to each task; in the papers, these are the nonzero entries in one row of the N×N
+    task matrix. The round's *permutation* then maps each position to a data subset.
 
     A code may set `coordinate_wise = True` if each coded coordinate depends, bit for bit, only on
     the same coordinate of the gradients. `encode` then receives only the coordinates that are sent.
@@ -25,26 +31,40 @@ class Coding(Protocol):
         """Raise ConfigError if the code does not exist for N = `devices`."""
 
     def width(self, dimension: int) -> int:
-        """The size of a coded vector for gradients of size Q = `dimension`."""
+        """Return the length of a coded vector for gradients of length Q = `dimension`."""
 
     def draw(self, devices: int, rng: Generator) -> tuple[Indices, Indices]:
-        """Draw a round's tasks T and permutation p, both of shape (N,); device i gets T[i]."""
+        """Draw the assignment of one round for N = `devices` devices.
+
+        Returns:
+            The task of each device, and the permutation of the data subsets. Both have shape (N,).
+        """
 
     def subsets(self, tasks: Indices, permutation: Indices) -> Indices:
-        """The d distinct subsets of each of M tasks, shape (M, d)."""
+        """Return the d distinct data subsets of each of M tasks, shape (M, d).
+
+        Args:
+            tasks: The tasks, shape (M,).
+            permutation: The round's permutation of the data subsets, shape (N,).
+        """
 
     def encode(
         self, gradients: NDArray[Any], rows: Indices, tasks: Indices, devices: int
     ) -> NDArray[Any]:
-        """Compute the coded vectors of M tasks, shape (M, width): a new array, or `gradients`.
+        """Compute the coded vectors of M tasks.
 
         Each coded vector must depend, bit for bit, only on its own task and gradients.
 
         Args:
             gradients: The gradients of P subsets, float64 or float32, shape (P, Q).
-            rows: Each task's rows of `gradients`, in the order of `subsets`; shape (M, d).
-            tasks: The index of each task, shape (M,).
+            rows: Indices into `gradients`, shape (M, d). Entry (i, j) locates the gradient of the
+                j-th subset that the method `subsets` returns for `tasks[i]`.
+            tasks: The tasks, shape (M,).
             devices: N, the number of devices in the run.
+
+        Returns:
+            The coded vectors, shape (M, width). To avoid a copy, the result may be the array
+            `gradients` itself.
         """
 
 
@@ -59,8 +79,10 @@ class ReceivedVectors:
         device_count: N; the vectors of the other N − n devices are missing or rejected.
         rng: The random generator of this round, for the decoder's search.
         state: The decoder's state after the previous round; initially empty.
-        rounding: A bound on the rounding differences between honest hosts, relative to the largest
-            honest vector of the run; see `comlad.problems.rounding_bound`.
+        rounding: A bound on how much the vectors of two honest devices with the same task can
+            differ because their hardware rounds differently. It is relative to the size of the
+            largest honest vector so far, which each decoder tracks in its `state`. See
+            `comlad.problems.rounding_bound`.
     """
 
     vectors: NDArray[np.float64]
@@ -77,7 +99,7 @@ class DecodingResult:
     """The decoded mean of all gradients, and the devices that deviated.
 
     Args:
-        mean: ∇F/N, the mean of all N gradients, shape (Q,); None if decoding failed.
+        mean: The mean of the gradients of all N subsets, shape (Q,); None if decoding failed.
         suspects: The IDs of the devices whose vectors do not match their tasks.
         state: The decoder's state for the next round.
     """
@@ -88,7 +110,10 @@ class DecodingResult:
 
 
 def coded_dtype(coding: Coding, dtype: np.dtype[Any]) -> np.dtype[Any]:
-    """The dtype of coded vectors: the gradients' `dtype`, or float64 if decoding is linear."""
+    """Return the dtype of the coded vectors, given the `dtype` of the gradients.
+
+    The two are the same, except that a code with a linear decoder needs float64.
+    """
     is_linear = isinstance(coding, DecodableCoding) and coding.requires == "linearity"
     return np.dtype(np.float64) if is_linear else dtype
 
@@ -113,7 +138,11 @@ class DecodableCoding(Protocol):
         """The number of Byzantine devices that the code tolerates if no reply is missing."""
 
     def decode(self, received: ReceivedVectors) -> DecodingResult:
-        """Decode the mean of all gradients."""
+        """Decode the mean of all gradients. A failure gives `mean=None` instead of an exception."""
 
     def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
-        """An unbiased estimate of the mean gradient from each vector, shape (n, Q)."""
+        """Convert each received vector to an estimate of the mean gradient, shape (n, Q).
+
+        The estimates of honest devices are unbiased. The server aggregates them if decoding fails
+        and `on_failure` is "aggregate".
+        """

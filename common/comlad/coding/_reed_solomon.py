@@ -1,4 +1,10 @@
-"""The cyclic code of DRACO as a Reed-Solomon code over the complex numbers."""
+"""The cyclic code of DRACO as a Reed-Solomon code over the complex numbers.
+
+The code is from Chen, Wang, Charles and Papailiopoulos, "DRACO: Byzantine-resilient Distributed
+Training via Redundant Gradients", ICML 2018. A codeword is a matrix with one row for each of the n
+tasks, and Q columns. The *syndrome* of a matrix is the parity-check matrix times that matrix; it is
+zero exactly for a codeword.
+"""
 
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -15,14 +21,14 @@ RowIndices = NDArray[np.intp]
 class ReedSolomonCode:
     """DRACO's cyclic code for n devices: its weights, parity checks and least-squares fits.
 
-    Row i of a codeword is r_i = Σ_t c_t g_{i+t} for t = 0, …, load − 1, with indices modulo n. The
-    Fourier transform of the weights c vanishes at the load − 1 frequencies farthest from zero. The
-    transform of the rows over i therefore vanishes there too, which gives the parity checks. The
-    other m = n − load + 1 frequencies carry the gradients. Frequency zero is the mean gradient,
-    because Σ_t c_t = 1.
+    Row i of a codeword is r_i = Σ_t c_t g_{i+t} for t = 0, …, load − 1. Here g_k is the gradient at
+    position k, and indices are modulo n. The Fourier transform of the weights c vanishes at the
+    load − 1 frequencies farthest from zero. The transform of the rows over i therefore vanishes at
+    those frequencies too, which gives the parity checks. The other m = n − load + 1 frequencies
+    carry the gradients. Frequency zero is the mean gradient, because Σ_t c_t = 1.
 
-    Up to known factors, this is the W of DRACO, Section 4, with center frequency p = ⌊(m−1)/2⌋:
-    W[i, i+t] = √n · exp(2πi·ip/n) · c_t.
+    Up to known factors, the weights form the encoding matrix W of DRACO, Section 4:
+    W[k, k+t] = √n · exp(2πi·kp/n) · c_t, where p = ⌊(m−1)/2⌋ is the center frequency.
     """
 
     n: int
@@ -35,16 +41,24 @@ class ReedSolomonCode:
         return len(self.checks)
 
     def error_signatures(self, length: int) -> ComplexArray:
-        """The Fourier transform of an error in each row, up to a factor; shape (length, n)."""
+        """Return the sequence that an error in each row adds to the syndrome, up to a factor.
+
+        The result has shape (length, n), and its entry (j, k) is exp(−2πi·jk/n).
+        """
         return _roots_of_unity(self.n, -np.outer(np.arange(length), np.arange(self.n)))
 
     def fit(self, rows: ComplexArray, excluded: RowIndices) -> "CodewordFit":
-        """Fit a codeword to the rows, shape (n, Q); fewer than `parities` may be excluded."""
+        """Fit a codeword to the rows by least squares, ignoring the `excluded` rows.
+
+        `rows` has shape (n, Q) and is not modified. There must be fewer excluded rows than
+        `parities`.
+        """
         if len(excluded) > 0:
             rows = rows.copy()
             rows[excluded] = 0
 
-        # Solve only for the excluded rows, which is a smaller and equally well-conditioned system.
+        # Solve only for the values of the excluded rows. This system is smaller than the one for
+        # the gradients, and equally well conditioned.
         syndrome = self.checks @ rows
         basis, triangle = _factorize(self, tuple(excluded.tolist()))
         projected = basis.conj().T @ syndrome
@@ -57,27 +71,44 @@ class ReedSolomonCode:
         )
 
     def noise_gains(self, excluded: RowIndices) -> NDArray[np.float64]:
-        """The noise gain from the included rows to each excluded one of a fit."""
+        """Return the factor by which a fit amplifies noise in each row that it interpolates.
+
+        The noise is assumed to be independent and equally large in all included rows. The result
+        has one entry per excluded row.
+        """
         interpolation = _interpolation(self, tuple(excluded.tolist()))
         return np.asarray(np.linalg.norm(interpolation, axis=1))
 
     def mean_noise_gain(self, excluded: RowIndices) -> float:
-        """The noise gain from the included rows to the mean; 1/√n if none is excluded."""
+        """Return the factor by which noise in the included rows carries over to the mean.
+
+        The factor is 1/√n if no row is excluded.
+        """
         interpolation = _interpolation(self, tuple(excluded.tolist()))
-        weights = 1 + interpolation.sum(axis=0)  # directly, and through the interpolated rows
+        # An included row enters the mean once directly, and again through the interpolated rows.
+        weights = 1 + interpolation.sum(axis=0)
         weights[excluded] = 0
         return float(np.linalg.norm(weights)) / self.n
 
 
 @dataclass(frozen=True, eq=False)
 class CodewordFit:
-    """The codeword that is closest to the included rows."""
+    """The codeword that is closest to the included rows, which are all rows but the excluded ones.
+
+    Args:
+        code: The code to which the codeword belongs.
+        excluded: The indices of the e rows that the fit ignores.
+        rows: The received rows, shape (n, Q), with zeros in the excluded rows.
+        residual: The part of the syndrome that the excluded rows cannot explain, shape
+            (`code.parities`, Q).
+        interpolated: The codeword's values in the excluded rows, shape (e, Q).
+    """
 
     code: ReedSolomonCode
     excluded: RowIndices
-    rows: ComplexArray  # the received rows, zero where excluded
-    residual: ComplexArray  # the part of the syndrome that the excluded rows cannot explain
-    interpolated: ComplexArray  # the codeword's values in the excluded rows
+    rows: ComplexArray
+    residual: ComplexArray
+    interpolated: ComplexArray
 
     @property
     def distance(self) -> float:
@@ -90,7 +121,10 @@ class CodewordFit:
         return np.asarray((self.rows.sum(axis=0) + self.interpolated.sum(axis=0)) / self.code.n)
 
     def deviations(self, rows: ComplexArray) -> NDArray[np.float64]:
-        """The distance of each received row, even if excluded, from the codeword."""
+        """Return the distance of each row from the codeword, shape (n,).
+
+        `rows` must be the matrix that was fitted, with the original values of the excluded rows.
+        """
         differences = self.code.checks.conj().T @ self.residual
         differences[self.excluded] = rows[self.excluded] - self.interpolated
         return np.asarray(np.linalg.norm(differences, axis=1))
@@ -119,7 +153,7 @@ def _factorize(code: ReedSolomonCode, excluded: tuple[int, ...]) -> tuple[Comple
 
 @lru_cache(maxsize=1)
 def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexArray:
-    """The matrix that maps the rows to a fit's excluded rows, shape (|excluded|, n)."""
+    """Return the matrix that computes a fit's e excluded rows from all rows, shape (e, n)."""
     basis, triangle = _factorize(code, excluded)
     interpolation: ComplexArray = -np.linalg.solve(triangle, basis.conj().T @ code.checks)
     interpolation[:, excluded] = 0
@@ -128,10 +162,10 @@ def _interpolation(code: ReedSolomonCode, excluded: tuple[int, ...]) -> ComplexA
 
 def _weights(n: int, load: int) -> ComplexArray:
     """The weights c of `ReedSolomonCode`, shape (load,)."""
-    # The weights are the coefficients of the polynomial with roots exp(2πi·u/n) at load − 1
-    # adjacent u. By the q-binomial theorem, their moduli are products of sines, which are
-    # accurate. A linear solve is not: its condition number is 10^17 for n = 100 and load = 41.
-    # Multiplying from the middle outward avoids overflow.
+    # The weights are the coefficients of the polynomial whose roots are exp(2πi·u/n) for load − 1
+    # consecutive integers u. By the q-binomial theorem, their moduli are products of sines, which
+    # can be computed accurately. Solving a linear system would be inaccurate: its condition number
+    # is 10^17 for n = 100 and load = 41. Multiplying from the middle outward avoids overflow.
     middle = (load - 1) // 2
     t = np.arange(middle, load - 1)
     ratios = np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n)
