@@ -3,6 +3,12 @@
 Read `_protocol.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
 the bytes of a payload on the server. Quantizers shorten every value, sparsifiers drop coordinates,
 and `_chain.py` combines the two. The built-in compressors are selected by kind from `COMPRESSORS`.
+
+The modules of this package write g for the vector to compress, Q for its dimension, and g_q for its
+coordinate q. Two constants bound the error of a compressor:
+
+- An unbiased compressor has the *variance bound* δ if E‖C(g) − g‖² ≤ δ‖g‖².
+- A contractive compressor has the *contraction factor* α > 0 if E‖C(g) − g‖² ≤ (1 − α)‖g‖².
 """
 
 from comlad.compression._chain import (

@@ -1,4 +1,9 @@
-"""Two-stage compression: a sparsifier, then a compressor for the kept values."""
+"""Two-stage compression: a sparsifier, then a compressor for the kept values.
+
+A compressor C maps a vector g of dimension Q to C(g). An unbiased compressor has a variance bound
+δ, with E‖C(g) − g‖² ≤ δ‖g‖². A contractive compressor has a contraction factor α, with E‖C(g) − g‖²
+≤ (1 − α)‖g‖². The subscripts 1 and 2 refer to the two stages.
+"""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -24,6 +29,7 @@ from comlad.compression._protocol import (
     Sparsifier,
     SupportsMask,
     alpha_from_delta,
+    check_value_count,
     is_batched,
     mask_scope,
     preserved_structure,
@@ -33,8 +39,7 @@ from comlad.compression._sparsity import BaseSparsifier, read_all_indices
 from comlad.config import error_context, invalid, require
 from comlad.errors import ConfigError
 
-# Weakest first.
-_PRESERVED: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
+_PRESERVED_WEAKEST_FIRST: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
 # The vector length at which `keep_for_bits` evaluates sizes, so that fixed costs are negligible.
 _LARGE_DIMENSION = 10**7
 
@@ -50,8 +55,9 @@ class Chain:
     orthogonal to y − g.
 
     Args:
-        first: The sparsifier. It rounds the kept values to its `dtype` before `second` compresses
-            them, unless that is "float64".
+        first: The sparsifier C₁. Unless its `dtype` is "float64", the kept values are rounded to
+            that type before the second stage receives them.
+        second: The compressor C₂, which receives the kept values as one dense vector.
     """
 
     first: Sparsifier
@@ -65,10 +71,11 @@ class Chain:
     def preserves(self) -> Preserved:
         first = preserved_structure(self.first)
         second = preserved_structure(self.second)
-        return min(first, second, key=_PRESERVED.index)
+        return min(first, second, key=_PRESERVED_WEAKEST_FIRST.index)
 
     @property
     def parts(self) -> int:
+        """The number of equal segments of a vector that keep the same coordinates in stage 1."""
         return cast("SupportsMask", self.first).parts
 
     def mask(self, dimension: int, key: bytes) -> Indices:
@@ -86,7 +93,8 @@ class Chain:
     def compress_batch(
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
-        if isinstance(self.first, BaseSparsifier) and is_batched(self.first, "compress"):
+        # A subclass that overrides only `compress` must not be bypassed by `compress_batch`.
+        if isinstance(self.first, BaseSparsifier) and is_batched(self.first, method="compress"):
             return self.first.compress_batch(vectors, draws, second_stage=self._compress_values)
 
         # Each device runs both stages before the next one starts, because they share a generator.
@@ -97,6 +105,7 @@ class Chain:
         return payloads
 
     def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
+        """Apply the second stage to the values of a sparse payload, and keep its indices."""
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
         if sparse.indices is None or dense.indices is not None:
             raise ConfigError(
@@ -113,12 +122,13 @@ class Chain:
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
     def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
+        """Check and decode the messages of several devices, as `read` does for one message."""
         count = self.first.kept_count(dimension)
         value_bytes, index_bytes = zip(*sent, strict=True)
         values = [self.second.read(data, b"", count, None).values for data in value_bytes]
         indices = read_all_indices(self.first, index_bytes, dimension, masks)
         for row in values:
-            Payload(row, b"").check(count)  # a custom second stage may return the wrong length
+            check_value_count(row, count)  # a custom second stage may return the wrong length
         return list(map(Payload, values, value_bytes, indices, index_bytes))
 
     def max_bytes(self, dimension: int) -> int:
@@ -137,7 +147,8 @@ class Chain:
     def alpha(self, dimension: int) -> float | None:
         if not (isinstance(self.first, HasErrorBounds) and isinstance(self.second, HasErrorBounds)):
             return None
-        if self.first.delta(dimension) is not None:
+        is_first_unbiased = self.first.delta(dimension) is not None
+        if is_first_unbiased:
             return alpha_from_delta(self.delta(dimension))
         alpha1 = self.first.alpha(dimension)
         alpha2 = self.second.alpha(self.first.kept_count(dimension))
@@ -186,9 +197,10 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
 
 
 def exact_stages(compressor: Compressor, dimension: int) -> list[Compressor]:
-    """The stages of a compressor, with `keep` as a number of coordinates.
+    """Return the stages of a compressor, with a fractional `keep` converted to an integer.
 
-    Devices in other languages may round a fraction differently, or confuse 1.0 (all) with 1.
+    The server sends these stages to the devices. A client in a different programming language might
+    round a fraction differently, or confuse keep = 1.0 (all coordinates) with keep = 1 (one).
     """
     first, *later_stages = chain_stages(compressor)
     if isinstance(first, BaseSparsifier):
@@ -197,17 +209,26 @@ def exact_stages(compressor: Compressor, dimension: int) -> list[Compressor]:
 
 
 def keep_for_bits(bits: float, compressor: Compressor) -> float:
-    """The fraction `keep`, at most 1, at which a large vector takes `bits` bits per coordinate.
+    """Find the largest fraction `keep` at which a long vector fits a budget of bits.
 
-    `bits` is averaged over all coordinates, and includes the values, their scales and the Rice code
-    of random indices. The compressor must start with a built-in sparsifier, whose `keep` is
-    ignored. Raises ConfigError otherwise, or if `bits` is not positive.
+    Args:
+        bits: The budget in bits per coordinate, averaged over kept and dropped coordinates. It
+            covers the values, their scales, and the Rice code of random indices.
+        compressor: A compressor whose first stage is a built-in sparsifier. Its current `keep` is
+            ignored.
+
+    Returns:
+        A positive fraction of at most 1.
+
+    Raises:
+        ConfigError: `bits` is not positive, or the first stage is not a built-in sparsifier.
     """
     require(0 < bits < inf, "bits", bits, "must be a positive number")
     first, *later_stages = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
         raise invalid("kind", _kind_of(first), "must be a sparsifier")
     value_stage = later_stages[0] if later_stages else Identity(first.dtype)
+    # Without a mask from the server, the device chooses the coordinates and must send them.
     sends_indices = mask_scope(compressor) == "none"
 
     def payload_bits(count: int) -> float:

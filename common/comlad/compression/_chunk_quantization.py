@@ -1,4 +1,10 @@
-"""Quantization to a few bits, with scales for each chunk of the vector."""
+"""Quantization to a few bits, with scales for each chunk of the vector.
+
+A vector g is split into chunks of c values. Each value is encoded as a sign and a level j, and
+decodes to ±(a + j s), where the offset a and the step s are the *scales* of its chunk. A payload
+holds the scales of all chunks, followed by the packed codes of all values. The contraction factor α
+satisfies ‖C(g) − g‖² ≤ (1 − α)‖g‖².
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -17,9 +23,11 @@ _Floats = NDArray[np.float32]
 _Bytes = NDArray[np.uint8]
 
 # The number of values processed per step, so that temporaries stay in the CPU cache.
-_BLOCK = 2**16
-_INFINITY_CODE = 0x7F80  # as bfloat16; NaN and all negative numbers have larger codes
-_SCALE_ROUNDING = 0.98  # the factor by which rounding a and s can reduce α
+_BLOCK_VALUES = 2**16
+# Infinity as a bfloat16 bit pattern. NaN and all negative numbers have larger bit patterns.
+_INFINITY_CODE = 0x7F80
+# Rounding the scales to bfloat16 can reduce the contraction factor α by this factor.
+_SCALE_ROUNDING = 0.98
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,21 +62,22 @@ class ChunkQuantization(Quantizer):
 
     def __post_init__(self) -> None:
         require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")
-        is_valid = 0 < self.chunk <= _BLOCK and self.chunk % 8 == 0
-        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8 from 8 to {_BLOCK}")
+        is_valid = 0 < self.chunk <= _BLOCK_VALUES and self.chunk % 8 == 0
+        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8 from 8 to {_BLOCK_VALUES}")
 
     @np.errstate(all="ignore")  # the server rejects non-finite scales
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         data = np.empty(self.max_bytes(len(vector)), np.uint8)
         for chunks, scales, packed in self._blocks(vector, data):
             floats = chunks.astype(np.float32, copy=False)
+            # Start each code with its sign bit.
             codes = (floats < 0).view(np.uint8)
             if self.bits == 1:
                 mean_magnitudes = np.einsum("ij->i", np.abs(floats)) / floats.shape[1]
                 _write_scale(mean_magnitudes, out=scales[:, 0])
             else:
                 codes *= np.uint8(self._top_level + 1)  # moves the sign above the bits of the level
-                codes |= self._levels(np.abs(floats), scales)
+                codes |= self._quantize_magnitudes(np.abs(floats), scales)
             packed[:] = _pack(codes.reshape(-1), self.bits)
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
@@ -77,7 +86,7 @@ class ChunkQuantization(Quantizer):
         scale_codes = octets[: self._scale_bytes(dimension)].view("<u2")
         largest_code = scale_codes.max(keepdims=True, initial=0)
         if largest_code[0] >= _INFINITY_CODE:
-            scale = _as_floats(largest_code)[0]
+            scale = _from_bfloat16(largest_code)[0]
             if not np.isfinite(scale):
                 raise not_finite("a scale", scale)
             raise malformed(f"a scale must not be negative, but is {scale}")
@@ -95,10 +104,13 @@ class ChunkQuantization(Quantizer):
         return _SCALE_ROUNDING / (1 + (chunk - 1) / (2 * self._top_level) ** 2)
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
-        """The scales a and s of a valid payload, one row per chunk; only a with 1 bit."""
+        """Decode the scales from the value bytes of a valid payload, with one row per chunk.
+
+        The two columns are the offset a and the step s. With 1 bit, there is only the column for a.
+        """
         codes = np.frombuffer(values, "<u2", count=self._scale_bytes(dimension) // 2)
         chunk_count = ceil_div(dimension, self.chunk)
-        return _as_floats(codes).reshape(chunk_count, -1)
+        return _from_bfloat16(codes).reshape(chunk_count, -1)
 
     @property
     def _top_level(self) -> int:
@@ -106,13 +118,19 @@ class ChunkQuantization(Quantizer):
         return (1 << (self.bits - 1)) - 1
 
     def _scale_bytes(self, dimension: int) -> int:
+        """Return the number of bytes that the scales of the first `dimension` values take."""
         bytes_per_chunk = 2 if self.bits == 1 else 4
         return ceil_div(dimension, self.chunk) * bytes_per_chunk
 
     def _blocks(
         self, vector: NDArray[Any], data: _Bytes
     ) -> Iterator[tuple[NDArray[Any], NDArray[np.uint16], _Bytes]]:
-        """Yield blocks of chunks as rows, with views of their scales and codes in `data`."""
+        """Walk through a vector and its payload bytes `data` together, a few chunks at a time.
+
+        Yields:
+            Three views: m chunks of the vector, shape (m, c); their bfloat16 scales in `data`,
+            shape (m, 1) or (m, 2); and the bytes of their packed codes in `data`.
+        """
         codes = data[self._scale_bytes(len(vector)) :]
         for start, chunks in chunk_rows(vector, self.chunk):
             end = start + chunks.size
@@ -120,8 +138,13 @@ class ChunkQuantization(Quantizer):
             packed = codes[start * self.bits // 8 : ceil_div(end * self.bits, 8)]
             yield chunks, scales.reshape(len(chunks), -1), packed
 
-    def _levels(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
-        """Write a and s of each row into `scales`, and return j. Overwrites the magnitudes."""
+    def _quantize_magnitudes(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
+        """Choose the scales of each chunk, and return the level j of each value.
+
+        Args:
+            magnitudes: The absolute values, with one chunk per row. They may be overwritten.
+            scales: Receives the offset a and the step s of each chunk as bfloat16, shape (m, 2).
+        """
         if self.bits == 2:
             is_large, small_mean, large_mean = _two_means(magnitudes)
             offset = _write_scale(small_mean, out=scales[:, 0])
@@ -141,11 +164,15 @@ class ChunkQuantization(Quantizer):
 
     @np.errstate(all="ignore")  # the server rejects non-finite values
     def _decode(self, data: _Bytes, dimension: int) -> _Floats:
-        """Compute ±a ± j s. Both products are exact, so a fused multiply-add changes nothing."""
+        """Decode the bytes of a payload into the vector of values ±a ± j s.
+
+        Both products are exact in float32. A client that uses fused multiply-add instructions
+        therefore computes the same bits.
+        """
         vector = recycled(dimension, np.float32)
-        sign_table, level_table = _tables(self.bits)
+        sign_table, level_table = _decoding_tables(self.bits)
         for chunks, scale_codes, packed in self._blocks(vector, data):
-            scales = _as_floats(scale_codes)
+            scales = _from_bfloat16(scale_codes)
             octets = packed.astype(np.intp)
             np.multiply(_look_up(sign_table, octets, like=chunks), scales[:, :1], out=chunks)
             if self.bits > 1:
@@ -156,9 +183,13 @@ class ChunkQuantization(Quantizer):
 
 
 def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
-    """Yield (start index, block of chunks as rows). A shorter last chunk is a block of its own."""
+    """Yield views of a vector as matrices with one chunk per row, a few chunks at a time.
+
+    Each item is a pair: the index in the vector at which the matrix starts, and the matrix. If the
+    last chunk is shorter than `chunk`, it forms a matrix of its own.
+    """
     full_chunks_end = len(vector) - len(vector) % chunk
-    block_size = max(_BLOCK // chunk, 1) * chunk
+    block_size = max(_BLOCK_VALUES // chunk, 1) * chunk
     for start in range(0, full_chunks_end, block_size):
         end = min(start + block_size, full_chunks_end)
         yield start, vector[start:end].reshape(-1, chunk)
@@ -167,7 +198,12 @@ def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[
 
 
 def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:
-    """Split each row at its root mean square; return the upper mask and the mean of each side."""
+    """Split each row at its root mean square, and average the values on each side.
+
+    Returns:
+        A mask of the values above the root mean square, the mean of each row's small values, and
+        the mean of its large values. If a row has no large values, the two means are equal.
+    """
     # einsum adds short rows three times as fast as sum.
     length = magnitudes.shape[1]
     rms = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
@@ -190,16 +226,19 @@ def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats
 def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
     """Write scales as bfloat16, rounded toward zero, and return the rounded scales."""
     out[:] = scale.view(np.uint32) >> 16
-    return _as_floats(out)
+    return _from_bfloat16(out)
 
 
-def _as_floats(scales: NDArray[np.uint16]) -> _Floats:
+def _from_bfloat16(scales: NDArray[np.uint16]) -> _Floats:
     """Convert bfloat16 codes to float32."""
     return (scales.astype(np.uint32) << 16).view(np.float32)
 
 
 def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
-    """Pack codes like `pack_codes`, but into an array and ten times as fast."""
+    """Pack codes of `width` bits like `pack_codes`, but ten times as fast.
+
+    `width` must be 1, 2, 4 or 8. Each element of the result holds the value of one byte.
+    """
     if width == 1:
         return np.packbits(codes, bitorder="little")
 
@@ -218,8 +257,11 @@ def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
 
 
 @cache
-def _tables(width: int) -> tuple[_Floats, _Floats]:
-    """Lookup tables from a byte to ±1 and ±j of its codes, both of shape (256, 8 / width)."""
+def _decoding_tables(width: int) -> tuple[_Floats, _Floats]:
+    """Return two tables that decode all the codes in one byte, both of shape (256, 8 / width).
+
+    The first table holds the signs ±1, and the second holds the signed levels ±j.
+    """
     octets = np.arange(256)[:, None]
     shifts = np.arange(0, 8, width)
     codes = (octets >> shifts) & ((1 << width) - 1)

@@ -1,4 +1,10 @@
-"""The compressor interface: payloads, compressors, optional extensions, and their callers."""
+"""The interface of compressors, and the functions through which other packages call them.
+
+A compressor C maps a vector g of dimension Q to a `Payload`, which holds both the numbers C(g) and
+the bytes that encode them. `Compressor` is the required interface; the other protocols are
+optional. A *mask* is a set of coordinates that the server chooses for a device to send. The server
+transmits only a short *mask key*, from which both sides derive the mask.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -18,12 +24,12 @@ Buffer = bytes | memoryview
 Message = tuple[Buffer, bytes]
 # Coordinate indices: strictly ascending, from 0 to Q − 1.
 Indices = NDArray[np.int64]
-# For each message, the coordinates that the server chose, if it did.
+# The mask of each message; None for a message whose compressor uses no mask.
 Masks = Sequence[Indices | None]
-# The server chooses the kept coordinates: never, for each device, or once for the whole round.
+# How often the server draws a mask: never, once per device and round, or once per round.
 MaskScope = Literal["none", "device", "round"]
-# The structure that compression preserves within a round: "equality" if equal vectors give equal
-# payloads, "linearity" if C is the same linear map, in float64, for all devices.
+# The structure that compression preserves within a round. "equality" means that equal vectors give
+# equal payloads. "linearity" means that C is the same linear map, in float64, for all devices.
 Preserved = Literal["nothing", "equality", "linearity"]
 
 # At most this many coordinates are compressed at once, so that temporaries stay small.
@@ -40,8 +46,10 @@ class Payload:
         indices: The coordinates of the values, shape (k,); all other coordinates are zero. None
             for a dense vector, where k = Q.
         index_bytes: The indices in the compressor's format; empty if the server knows them.
-        steps: The number of local steps behind the vector if a time budget cut them short, or 0.
-        buffers: The bytes of the model's buffers on the device; empty if they are unchanged.
+        steps: The number of local steps that the device took, if a time budget stopped it early;
+            otherwise 0.
+        buffers: The bytes of the device's model buffers, such as BatchNorm statistics; empty if
+            they are unchanged.
     """
 
     values: NDArray[Any]
@@ -55,9 +63,8 @@ class Payload:
         """Raise MessageError unless the values and indices form a vector of this length."""
         if self.indices is not None:
             check_indices(self.indices, len(self.values), dimension)
-        elif len(self.values) != dimension:
-            message = f"expected {dimension} values, but got {len(self.values)}"
-            raise MessageError(message, key="values", code="wrong-size")
+        else:
+            check_value_count(self.values, dimension)
 
     def write_to(self, row: NDArray[Any]) -> None:
         """Write the dense vector into `row`, shape (Q,)."""
@@ -69,6 +76,13 @@ class Payload:
             row[self.indices] = self.values.astype(row.dtype, copy=False)
 
 
+def check_value_count(values: NDArray[Any], count: int) -> None:
+    """Raise MessageError unless there are exactly `count` values."""
+    if len(values) != count:
+        message = f"expected {count} values, but got {len(values)}"
+        raise MessageError(message, key="values", code="wrong-size")
+
+
 def check_indices(indices: Indices, count: int, dimension: int) -> None:
     """Raise MessageError unless there are `count` strictly ascending indices below `dimension`."""
     if len(indices) != count:
@@ -78,8 +92,8 @@ def check_indices(indices: Indices, count: int, dimension: int) -> None:
         return
 
     is_in_range = indices[0] >= 0 and indices[-1] < dimension
-    # A sparse aggregator would count a repeated index as several devices. Searching the bytes for
-    # a False is faster than `all()` on short arrays.
+    # Reject repeated indices too, because a sparse aggregator would count them as several devices.
+    # On short arrays, searching the bytes of the comparison for a zero is faster than `all()`.
     is_ascending = 0 not in (indices[1:] > indices[:-1]).tobytes()
     if not (is_in_range and is_ascending):
         message = f"indices must be strictly ascending, from 0 to {dimension - 1}"
@@ -122,6 +136,7 @@ class Draws:
 
     @property
     def rng(self) -> Generator:
+        """The device's random generator, which is created on first use."""
         if self._rng is None:
             self._rng = self.generator()
         return self._rng
@@ -147,18 +162,21 @@ class Compressor(Protocol):
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
         """Check and decode the bytes of a payload, which may come from an attacker.
 
-        Afterwards the server always rejects non-finite values, and indices that are unsorted or
-        out of range.
+        This method need not check for non-finite values, or for indices that are unsorted or out of
+        range. The server always rejects those afterwards.
 
-        `values` and `indices` are the received `Payload.value_bytes` and `Payload.index_bytes`.
-        `mask` has the coordinates that the server chose (see `SupportsMask`), if any.
+        Args:
+            values: The received `Payload.value_bytes`.
+            indices: The received `Payload.index_bytes`.
+            dimension: Q, the length of the uncompressed vector.
+            mask: The coordinates that the server chose (see `SupportsMask`); None without a mask.
 
         Raises:
             MessageError: The bytes are not in the format of `compress`.
         """
 
     def max_bytes(self, dimension: int) -> int:
-        """The maximum size of the values and indices together, for a vector of length Q."""
+        """Return the maximum number of value and index bytes for a vector of length Q."""
 
 
 @runtime_checkable
@@ -183,7 +201,8 @@ class SupportsMask(Protocol):
     """A compressor that can keep coordinates chosen by the server, so that no index is sent."""
 
     @property
-    def mask_scope(self) -> MaskScope: ...
+    def mask_scope(self) -> MaskScope:
+        """Whether each device has its own mask, all share one per round, or there is no mask."""
 
     @property
     def parts(self) -> int:
@@ -207,14 +226,14 @@ class Sparsifier(Compressor, Protocol):
         """The entropy of the kept indices in bits; 0 if the server chose them."""
 
     def max_index_bytes(self, dimension: int) -> int:
-        """The maximum size of the encoded indices."""
+        """Return the maximum number of bytes that the encoded indices take."""
 
 
 def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    if len(vectors) == 0 or not is_batched(compressor, "compress"):
+    if len(vectors) == 0 or not is_batched(compressor, method="compress"):
         return list(map(compressor.compress, vectors, draws))
 
     compress_batch = cast("Any", compressor).compress_batch
@@ -234,7 +253,7 @@ def read_all(
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    if messages and is_batched(compressor, "read"):
+    if messages and is_batched(compressor, method="read"):
         return list(cast("Any", compressor).read_batch(messages, dimension, masks))
 
     payloads = []
@@ -246,14 +265,17 @@ def read_all(
 
 
 def is_batched(compressor: object, method: str) -> bool:
-    """Return True if there is a `METHOD_batch`, and no subclass has overridden only `METHOD`.
+    """Return True if the compressor's batch version of a method may replace calls to that method.
 
-    The built-in sparsifiers Rice-code many vectors at once. Batch methods return checked results.
+    The built-in sparsifiers have `compress_batch`, `read_batch` and `read_indices_batch`, which
+    Rice-code many vectors at once and return results that are already checked. A batch version is
+    not used if a subclass overrides only the single-vector `method`, because it would skip that
+    override.
     """
     return _has_batch_method(cast("Any", type(compressor)), method)
 
 
-@cache  # the server asks for every reply
+@cache  # the server calls this for every reply
 def _has_batch_method(cls: type, method: str) -> bool:
     batch_method = f"{method}_batch"
     return hasattr(cls, batch_method) and not replaces_only(cls, method, batch_method)
@@ -278,7 +300,17 @@ def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | No
 
 
 def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, key: bytes) -> bool:
-    """Return True if a payload's bytes decode to its numbers; raises MessageError if malformed."""
+    """Return True if a payload's bytes decode to exactly its values and indices.
+
+    Args:
+        payload: The payload to check.
+        compressor: The compressor that decodes the bytes.
+        dimension: Q, the length of the uncompressed vector.
+        key: The mask key of the device; ignored if the compressor uses no mask.
+
+    Raises:
+        MessageError: The bytes are malformed.
+    """
     message = (bytes(payload.value_bytes), payload.index_bytes)
     mask = mask_for(compressor, dimension, key)
     decoded = read_all(compressor, [message], dimension=dimension, masks=[mask])[0]
@@ -288,7 +320,11 @@ def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, 
 
 
 def alpha_from_delta(delta: float | None) -> float | None:
-    """α = 1 − δ for an unbiased compressor; None unless it is positive."""
+    """Return the contraction factor α = 1 − δ of an unbiased compressor with variance bound δ.
+
+    The result is None if δ is None or at least 1, because the compressor is then not known to be
+    contractive.
+    """
     if delta is not None and delta < 1:
         return 1 - delta
     return None

@@ -1,7 +1,16 @@
-"""Quantizers that send float64 scales and a short code per value, and the base of all quantizers.
+"""QSGD, TernGrad, scaled sign and two-level quantization, and their base class.
+
+Each quantizer C in this module encodes a vector g of dimension Q as one or two float64 scales,
+followed by a short code for each coordinate g_q. An unbiased quantizer has a variance bound δ, with
+E‖C(g) − g‖² ≤ δ‖g‖². A contractive one has a contraction factor α, with E‖C(g) − g‖² ≤ (1 − α)‖g‖².
+The class attribute `scale_count` is the number of scales; the quantizer-range attack reads it.
 
 Codes are packed without padding, lowest bit first. Unused bits must be 0 and −0 is not allowed, so
 every payload has exactly one valid encoding. The number of bytes is checked before unpacking.
+
+LAD is the method of Li, Allouah, Guerraoui, Skoglund and Xiao, "Byzantine-Robust and
+Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Coding", arXiv
+2603.28780.
 """
 
 import logging
@@ -29,9 +38,10 @@ from comlad.config import Validated, require
 
 # With more levels, a value would take more than 17 bits.
 _Levels = Annotated[int, lambda levels: 1 <= levels < 2**16, "must be from 1 to 65535"]
-# A byte holds five base-3 digits, lowest first: 0 for 0, 1 for ‖g‖∞, 2 for −‖g‖∞.
-_PLACES = 3 ** np.arange(5, dtype=np.uint8)
-_DIGITS = np.arange(3**5, dtype=np.uint8)[:, None] // _PLACES % 3  # the digits of each byte
+# TernGrad packs five base-3 digits into a byte, lowest first. The digits 0, 1 and 2 stand for the
+# values 0, ‖g‖∞ and −‖g‖∞.
+_POWERS_OF_THREE = 3 ** np.arange(5, dtype=np.uint8)
+_DIGITS_OF_BYTE = np.arange(3**5, dtype=np.uint8)[:, None] // _POWERS_OF_THREE % 3  # shape (243, 5)
 _SCALE_BYTES = 8  # a float64
 _SCALE_BITS = 8 * _SCALE_BYTES
 
@@ -39,22 +49,33 @@ logger = logging.getLogger(__name__)
 
 
 class Quantizer(Validated, ABC):
-    """A base class for compressors that send all Q values in a fixed number of bits."""
+    """A base class for compressors that send every coordinate, in a payload of a fixed size."""
 
     __slots__ = ()
 
     @abstractmethod
     def _bits(self, dimension: int) -> int:
-        """The size of the values of a vector with this length, including any scales."""
+        """Return the number of bits in the payload of a vector, including any scales."""
 
     @abstractmethod
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        """Check and decode bytes of the right size."""
+        """Decode `dimension` values; raise MessageError if their encoding is invalid.
+
+        The caller has already checked the number of bytes.
+        """
 
     def check(self, dimension: int) -> None:
-        """Accept every length."""
+        """Do nothing, because a quantizer can compress vectors of any dimension."""
 
     def read(self, values: Buffer, indices: bytes, dimension: int, mask: Indices | None) -> Payload:
+        """Check and decode the untrusted bytes of a dense payload.
+
+        `mask` is ignored, because a quantizer sends all coordinates.
+
+        Raises:
+            MessageError: `values` has the wrong size or an invalid encoding, or `indices` is not
+                empty.
+        """
         expected_size = self.max_bytes(dimension)
         if len(values) != expected_size:
             raise wrong_size("values", len(values), expected_size)
@@ -69,9 +90,11 @@ class Quantizer(Validated, ABC):
         return self._bits(dimension)
 
     def delta(self, dimension: int) -> float | None:
+        """Return the variance bound δ; None if the quantizer is biased, which is the default."""
         return None
 
     def alpha(self, dimension: int) -> float | None:
+        """Return the contraction factor α; None if the quantizer is not known to be contractive."""
         return alpha_from_delta(self.delta(dimension))
 
 
@@ -92,6 +115,7 @@ class Qsgd(Quantizer):
         levels: s, from 1 to 65,535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
     """
 
+    # The payload starts with one float64 scale, the norm.
     scale_count: ClassVar[int] = 1
 
     levels: _Levels
@@ -99,7 +123,9 @@ class Qsgd(Quantizer):
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         largest = float(magnitudes.max())
-        if not 0 < largest < inf:  # the server rejects a non-finite norm
+        # A zero vector has no levels to compute. Nor does a non-finite vector: its norm is sent as
+        # it is, and the server rejects it.
+        if not 0 < largest < inf:
             return self._payload(largest, np.zeros(len(vector), np.int32))
 
         magnitudes /= largest  # so that no square overflows or underflows
@@ -111,21 +137,24 @@ class Qsgd(Quantizer):
         return self._payload(largest * norm, signed_multiples)
 
     def _payload(self, norm: float, multiples: NDArray[np.int32]) -> Payload:
-        """Encode the norm, then each level ℓ with a sign bit on top."""
+        """Encode the norm, and then each level ℓ with its sign in the highest bit of its code."""
         codes = (multiples < 0).astype(np.int32) << (self._width - 1)
         codes |= np.abs(multiples)
         data = _pack_scales(norm) + pack_codes(codes, self._width)
-        return Payload(norm * (multiples / self.levels), data)  # norm · ℓ could overflow
+        # Divide by s first, because norm · ℓ could overflow.
+        return Payload(norm * (multiples / self.levels), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         norm = _unpack_scale(data, "the norm")
         codes = unpack_codes(data[_SCALE_BYTES:], dimension, self._width)
+        reject_negative_zero(codes, self._width)
         largest_level = largest_magnitude(codes, self._width)
         if largest_level > self.levels:
             raise malformed(f"a value has level {largest_level}, but the maximum is {self.levels}")
         if norm == 0:
             _require_zeros(codes, "the norm is 0")
 
+        # The code of a negative value is sign_bit + ℓ, so sign_bit − code equals −ℓ.
         sign_bit = 1 << (self._width - 1)
         int_codes = codes.view(np.int32)
         multiples = np.where(int_codes < sign_bit, int_codes, sign_bit - int_codes)
@@ -144,7 +173,8 @@ class Qsgd(Quantizer):
 
     @property
     def _width(self) -> int:
-        return 1 + self.levels.bit_length()  # ⌈log₂(s + 1)⌉ bits hold 0..s
+        """The number of bits in a code: one for the sign, and ⌈log₂(s + 1)⌉ for the level."""
+        return 1 + self.levels.bit_length()
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,12 +194,13 @@ class TernGrad(Quantizer):
         scale = float(magnitudes.max())
         count = len(vector)
         digits = np.zeros(5 * ceil_div(count, 5), np.uint8)
-        if 0 < scale < inf:  # the server rejects a non-finite scale
+        # All digits stay 0 for a zero vector, and for a non-finite one, which the server rejects.
+        if 0 < scale < inf:
             is_kept = draws.rng.random(count) < magnitudes / scale
             digits[:count] = is_kept
             digits[:count] += is_kept & (vector < 0)  # the digit of a negative value is 2
 
-        octets = digits.reshape(-1, 5) @ _PLACES
+        octets = digits.reshape(-1, 5) @ _POWERS_OF_THREE
         data = _pack_scales(scale) + octets.tobytes()
         zero = 0 * scale  # NaN if the scale is not finite
         return Payload(np.take([zero, scale, -scale], digits[:count]), data)
@@ -177,10 +208,10 @@ class TernGrad(Quantizer):
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         scale = _unpack_scale(data, "the scale")
         octets = np.frombuffer(data, np.uint8, offset=_SCALE_BYTES)
-        if octets.max() >= len(_DIGITS):
+        if octets.max() >= len(_DIGITS_OF_BYTE):
             raise malformed(f"the byte {octets.max()} is too large for five base-3 digits")
 
-        digits = _DIGITS.take(octets, axis=0).reshape(-1)
+        digits = _DIGITS_OF_BYTE.take(octets, axis=0).reshape(-1)
         if digits[dimension:].any():
             raise malformed("the unused digits of the last byte must be 0")
         if scale == 0:
@@ -209,7 +240,9 @@ class ScaledSign(Quantizer):
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         scale = float(magnitudes.max())
-        if 0 < scale < inf:  # the server rejects a non-finite scale
+        # The scale stays as it is for a zero vector, and for a non-finite one, which the server
+        # rejects.
+        if 0 < scale < inf:
             # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
             scale *= float((magnitudes / scale).mean())
 
@@ -241,7 +274,7 @@ class StochasticQuantization(Quantizer):
     g = (−1, 1, 0, …, 0). If a = b, the vector is sent exactly.
 
     A fixed `range` violates the paper's Definition 2 of an unbiased compressor. Coordinates outside
-    the range are clipped, and even g = 0 has a non-zero error, so δ is infinite.
+    the range are clipped, and even g = 0 has a non-zero error, so there is no variance bound δ.
 
     Args:
         range: The two levels: "data" for the minimum and maximum of each vector, or a fixed [a, b].
@@ -261,7 +294,7 @@ class StochasticQuantization(Quantizer):
         )
 
     def check(self, dimension: int) -> None:
-        """Accept every length, and warn about a fixed range."""
+        """Log a warning if the range is fixed. Vectors of any dimension can be compressed."""
         if self.range != "data":
             logger.warning(
                 "stochastic-quantization clips coordinates outside the fixed range %s, so it is "
@@ -281,7 +314,8 @@ class StochasticQuantization(Quantizer):
 
         is_upper = np.zeros(len(vector), bool)
         if low < high:
-            shrink = 1.0 if isfinite(high - low) else 0.5  # avoids overflow
+            # If the width of the range overflows, halve all the numbers in the quotient.
+            shrink = 1.0 if isfinite(high - low) else 0.5
             probabilities = (vector * shrink - low * shrink) / (high * shrink - low * shrink)
             is_upper = draws.rng.random(len(vector)) < probabilities
 
@@ -289,8 +323,8 @@ class StochasticQuantization(Quantizer):
         return Payload(np.take([low, high], is_upper), data)
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        low = _unpack_scale(data, "the lower level", least=-inf)
-        high = _unpack_scale(data[_SCALE_BYTES : 2 * _SCALE_BYTES], "the upper level", least=low)
+        low = _unpack_scale(data, "the lower level", minimum=-inf)
+        high = _unpack_scale(data[_SCALE_BYTES : 2 * _SCALE_BYTES], "the upper level", minimum=low)
         is_fixed = self.range != "data"
         if is_fixed and self.range != (low, high):
             raise malformed(f"the range must be {list(self.range)}, but is {[low, high]}")
@@ -304,6 +338,7 @@ class StochasticQuantization(Quantizer):
         return 2 * _SCALE_BITS + dimension
 
     def delta(self, dimension: int) -> float | None:
+        """Return the variance bound δ = Q/2 − 1; None for a fixed range, which has no bound."""
         return max(0.0, dimension / 2 - 1) if self.range == "data" else None
 
 
@@ -316,13 +351,17 @@ def _pack_scales(*scales: float) -> bytes:
     return struct.pack(f"<{len(scales)}d", *scales)
 
 
-def _unpack_scale(data: Buffer, name: str, least: float = 0) -> float:
-    """Read a scale from the first 8 bytes; it must be finite and at least `least`."""
+def _unpack_scale(data: Buffer, name: str, minimum: float = 0) -> float:
+    """Read a float64 scale from the first 8 bytes. `name` describes the scale in errors.
+
+    Raises:
+        MessageError: The scale is not finite, is below `minimum`, or is negative zero.
+    """
     scale: float = struct.unpack_from("<d", data)[0]
     if not isfinite(scale):
         raise not_finite(name, scale)
-    if scale < least:
-        raise malformed(f"{name} must be at least {least}, but is {scale}")
+    if scale < minimum:
+        raise malformed(f"{name} must be at minimum {minimum}, but is {scale}")
     if scale == 0 and copysign(1, scale) < 0:
         raise malformed(f"{name} must not be negative zero")
     return scale
@@ -340,8 +379,8 @@ def _unpack_bits(data: Buffer, count: int) -> NDArray[np.uint8]:
 def pack_codes(codes: NDArray[Any], width: int) -> bytes:
     """Pack `width` bits per code; the codes must be below 2^width."""
     bits = np.empty((len(codes), width), np.uint8)
-    for place in range(width):
-        bits[:, place] = (codes >> place) & 1
+    for bit in range(width):
+        bits[:, bit] = (codes >> bit) & 1
     return _pack_bits(bits)
 
 
@@ -349,16 +388,21 @@ def unpack_codes(data: Buffer, count: int, width: int) -> NDArray[np.uint32]:
     """The inverse of `pack_codes`; raises MessageError unless the unused bits are 0."""
     bits = _unpack_bits(data, count * width).reshape(count, width)
     codes = np.zeros(count, np.uint32)
-    for place in range(width):  # four times as fast as np.packbits on such short rows
-        codes |= bits[:, place].astype(np.uint32) << np.uint32(place)
+    for bit in range(width):  # four times as fast as np.packbits on such short rows
+        codes |= bits[:, bit].astype(np.uint32) << np.uint32(bit)
     return codes
 
 
-def largest_magnitude(codes: NDArray[Any], width: int) -> int:
-    """The largest magnitude of codes whose top bit is the sign; raises MessageError for −0."""
+def reject_negative_zero(codes: NDArray[Any], width: int) -> None:
+    """Raise MessageError if any code of `width` bits has only its highest bit, the sign, set."""
     sign_bit = 1 << (width - 1)
     if (codes == sign_bit).any():
         raise malformed("a value is encoded as negative zero")
+
+
+def largest_magnitude(codes: NDArray[Any], width: int) -> int:
+    """Return the largest code after clearing the sign, which is the highest of `width` bits."""
+    sign_bit = 1 << (width - 1)
     magnitudes = codes & (sign_bit - 1)
     return int(magnitudes.max())
 

@@ -1,4 +1,10 @@
-"""Sparsification with random coordinates, drawn by a device or from a key: Rand-k, round-robin."""
+"""Sparsifiers that keep random coordinates: Rand-k and round-robin.
+
+A compressor C keeps some of the Q coordinates of a vector g. Either the device draws them, or they
+form a *mask*, which both sides derive from a 16-byte key that the server sends. The contraction
+factor α satisfies E‖C(g) − g‖² ≤ (1 − α)‖g‖². LAD is the method of Li, Allouah, Guerraoui, Skoglund
+and Xiao (arXiv 2603.28780).
+"""
 
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
@@ -17,12 +23,13 @@ from comlad.config import PositiveInt, require
 from comlad.rng import RandomStream, keyed_numbers, run_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
-# A mask key consists of bytes that are fixed for the run, followed by the round number.
-_RUN_BYTES = 12
+# A round-robin mask key consists of bytes that are fixed for the run, and then the round number.
+_RUN_KEY_BYTES = 12
 _ROUND_BYTES = 4
-_BLOCK = 2**15  # cells per step, so that temporaries stay in the CPU cache
-# Up to this length, drawing one number per coordinate and partitioning is fastest.
-_SHORT = 2**8
+# A round-robin mask is computed this many cells at a time, so that temporaries stay in the cache.
+_BLOCK_CELLS = 2**15
+# Up to this dimension, the fastest way to draw a subset is to draw one number per coordinate.
+_MAX_SHORT_DIMENSION = 2**8
 # For splitting a uint64 into two halves.
 _HALF_BITS = np.uint64(32)
 _LOW_HALF = np.uint64(2**32 - 1)
@@ -39,6 +46,7 @@ class DataIndependentSparsifier(BaseSparsifier):
 
     @property
     def preserves(self) -> Preserved:
+        # Only a mask that all devices share treats their vectors alike.
         return FLOAT_TYPES[self.dtype].preserves if self.mask_scope == "round" else "nothing"
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
@@ -109,14 +117,14 @@ class RandomSparsification(DataIndependentSparsifier):
         if self.index != "auto":
             return self.mask(dimension, draws.mask_key)
         count = self.kept_count(dimension)
-        if dimension <= _SHORT:
+        if dimension <= _MAX_SHORT_DIMENSION:
             return _short_subsets([draws], dimension, count)[0]
         indices = draws.rng.choice(dimension, count, replace=False, shuffle=False)
         return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         dimension = len(vectors[0])
-        draws_short_subsets = self.index == "auto" and dimension <= _SHORT
+        draws_short_subsets = self.index == "auto" and dimension <= _MAX_SHORT_DIMENSION
         is_subclass = type(self) is not RandomSparsification  # it may override `draw_indices`
         if draws_short_subsets and not lazy and not is_subclass:
             return _short_subsets(draws, dimension, self.kept_count(dimension))
@@ -161,7 +169,7 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        fixed = run_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_BYTES)
+        fixed = run_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
         return fixed + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:
@@ -177,19 +185,23 @@ class RoundRobin(DataIndependentSparsifier):
 
 @lru_cache(maxsize=1)  # all replies of a round and the model update use the same mask
 def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
-    """The kept coordinate of each cell (docs/reference/protocol.md); ascending, read-only."""
-    round = np.uint32(int.from_bytes(key[_RUN_BYTES:], "little"))
-    run_key = key[:_RUN_BYTES] + bytes(_ROUND_BYTES)
+    """Return the coordinate that round-robin keeps in each of `count` cells.
+
+    The result is ascending and read-only. docs/reference/protocol.md specifies the computation.
+    """
+    round = np.uint32(int.from_bytes(key[_RUN_KEY_BYTES:], "little"))
+    run_key = key[:_RUN_KEY_BYTES] + bytes(_ROUND_BYTES)
     # Each 64-bit random number provides 32 bits for each of two cells.
     numbers = keyed_numbers(run_key, ceil_div(count, 2))
     cell_numbers = numbers.astype("<u8", copy=False).view("<u4")
 
     mask = np.empty(count, np.int64)
-    for start in range(0, count, _BLOCK):
-        end = min(start + _BLOCK, count)
+    for start in range(0, count, _BLOCK_CELLS):
+        end = min(start + _BLOCK_CELLS, count)
         cells = np.arange(start, end + 1, dtype=np.uint64)
         boundaries = (cells * dimension // count).astype("u4")
-        initial_offsets = cell_numbers[start:end] >> 1  # leaves room for adding the round
+        # Keep only 31 random bits, so that adding the round does not overflow.
+        initial_offsets = cell_numbers[start:end] >> 1
         offsets = (initial_offsets + round) % np.diff(boundaries)
         mask[start:end] = boundaries[:-1] + offsets
     mask.flags.writeable = False
@@ -197,23 +209,28 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
 
 
 def _short_subsets(draws: Sequence[Draws], dimension: int, count: int) -> list[Indices]:
-    """Draw `count` of `dimension` ≤ `_SHORT` indices for each device, ascending."""
+    """Draw `count` distinct indices for each device, in ascending order.
+
+    Each device draws one number per coordinate, and keeps the coordinates with the smallest
+    numbers. `dimension` must be at most `_MAX_SHORT_DIMENSION`.
+    """
     uniforms = np.array([device_draws.rng.random(dimension) for device_draws in draws])
-    # The uniforms have 53 bits, which leaves 8 for the index. Partitioning these integers is up to
-    # 15 times as fast as argpartition.
+    # A uniform number has 53 bits, so scaling it by 2^61 leaves the lowest 8 bits free for its
+    # index. Partitioning these integers is up to 15 times as fast as argpartition.
     keys = (uniforms * 2.0**61).astype(np.int64) | np.arange(dimension)
     keys.partition(count - 1)
-    indices = keys[:, :count] & (_SHORT - 1)
+    indices = keys[:, :count] & (_MAX_SHORT_DIMENSION - 1)
     return list(np.sort(indices))
 
 
 # Cached because all devices of a process, and a simulated server, use the same common mask.
 @lru_cache(maxsize=2)
 def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
-    """The `count` of `dimension` indices that a 16-byte key determines; ascending, read-only.
+    """Derive `count` distinct indices below `dimension` from a 16-byte key.
 
-    Each of the `parts` equal segments gets the same indices; docs/reference/protocol.md defines how
-    they are drawn. For a small `count`, time and memory do not depend on `dimension`.
+    Each of the `parts` equal segments of the vector gets the same indices, relative to its start.
+    The result is ascending and read-only. docs/reference/protocol.md specifies the computation. For
+    a small `count`, time and memory do not depend on `dimension`.
     """
     part_length = dimension // parts
     part_count = count // parts
@@ -231,7 +248,10 @@ def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
 
 
 def _first_distinct(key: bytes, length: int, count: int) -> Indices:
-    """The first `count` distinct indices in the key's random sequence, ascending."""
+    """Return the first `count` distinct indices that a key generates, in ascending order.
+
+    The key determines an endless sequence of random indices below `length`.
+    """
     if count == 0:
         return np.zeros(0, np.int64)
 
@@ -253,6 +273,7 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
             break
         draw_count *= 2
 
+    # Too many distinct indices were drawn, so keep those that occur first in the sequence.
     if len(indices) > count:
         positions = pairs & _LOW_HALF
         last_position = np.partition(positions, count - 1)[count - 1]
@@ -261,7 +282,7 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
 
 
 def _to_indices(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
-    """floor(m · length / 2^64) for each number m; `length` must be below 2^32."""
+    """Map each random 64-bit number m to the index ⌊m · length / 2^64⌋, for `length` < 2^32."""
     # The full product needs 96 bits, so multiply the two halves of m separately.
     factor = np.uint64(length)
     carry = ((numbers & _LOW_HALF) * factor) >> _HALF_BITS

@@ -1,9 +1,10 @@
 """Rice coding of sparse indices, which comes close to the entropy of a random subset.
 
-Each index is encoded as its gap g, the number of coordinates between it and the previous index.
-A code starts with the w low bits of all gaps. The high bits of each gap follow in unary: g >> w
-zeros, then a one. With w = 0, the code is a bitmap without trailing zeros. Every set of indices
-has exactly one valid code.
+A code describes k ascending indices into a vector of dimension Q. Each index is encoded as its gap
+g, the number of coordinates between it and the previous index. A code starts with the w low bits of
+all gaps, where w is the `rice_parameter`. The high bits of each gap follow in unary: g >> w zeros,
+then a one. With w = 0, the code is a bitmap without trailing zeros. Every set of indices has
+exactly one valid code.
 
 The functions encode and decode many vectors at once, because calling numpy for each short vector
 takes ten times as long as the arithmetic.
@@ -44,18 +45,21 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
 
     width = rice_parameter(dimension, count)
     unary_start = count * width
-    largest_index = max(flat[count - 1 :: count].tolist())
+    last_indices = flat[count - 1 :: count]
+    largest_index = max(last_indices.tolist())
     row_bytes = _code_bytes(largest_index + 1, count, width)
     bits = np.zeros((rows, 8 * row_bytes), np.uint8)
+    # Write the low bits of all gaps. Only their high bits then remain in `gaps`.
     if width > 0:
         words = gaps.astype("u1" if width <= 8 else "<u4")
         gap_bits = np.unpackbits(words.view(np.uint8), bitorder="little").reshape(rows, count, -1)
-        for place in range(width):
-            bits[:, place:unary_start:width] = gap_bits[:, :, place]
+        for bit in range(width):
+            bits[:, bit:unary_start:width] = gap_bits[:, :, bit]
         gaps >>= width
 
-    # A unary number takes one bit more than its value. The running sum of these lengths, starting
-    # just before the row's unary part, is the flat position of each final 1. Computed in place.
+    # Write the high bits in unary, which only requires setting the final 1 of each number. A unary
+    # number takes one bit more than its value. The running sum of these lengths, starting just
+    # before the row's unary part, is therefore the position of each 1 in the flattened `bits`.
     positions = gaps
     positions += 1
     positions[::count] += np.arange(unary_start - 1, bits.size - 1, 8 * row_bytes)
@@ -69,9 +73,13 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
 
 
 def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
-    """Apply `decode_indices` to n codes; the result has the shape (n, `count`).
+    """Decode n Rice codes of `count` indices each into an array of shape (n, `count`).
 
     Memory use is proportional to the size of the codes, even if `count` is much larger.
+
+    Raises:
+        MessageError: A code is malformed, has the wrong number of indices, or has an index that is
+            not below `dimension`.
     """
     bits = _to_bit_rows(codes, max_bytes=max_index_bytes(dimension, count))
     width = rice_parameter(dimension, count)
@@ -81,11 +89,13 @@ def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
         return indices
 
     if width > 0:
-        # Index j is j + g_0 + … + g_j, and its 1 is at j + the sum of their high bits.
+        # Index number j equals j + g_0 + … + g_j. So far, `indices` holds the position of the j-th
+        # 1, which is j plus the high parts of those gaps. Shift it, and add the low parts.
         low_parts = bits[:, :unary_start:width].astype(np.int64)
-        for place in range(1, width):
-            low_parts |= np.left_shift(bits[:, place:unary_start:width], place, dtype=np.int64)
-        low_parts[:, 1:] -= (1 << width) - 1  # the shift below also multiplies j
+        for bit in range(1, width):
+            low_parts |= np.left_shift(bits[:, bit:unary_start:width], bit, dtype=np.int64)
+        # The shift turns j into j · 2^w. Subtracting 2^w − 1 once per gap turns it back into j.
+        low_parts[:, 1:] -= (1 << width) - 1
         indices <<= width
         indices += np.add.accumulate(low_parts, axis=1, out=low_parts)
 
@@ -108,7 +118,11 @@ def _to_bit_rows(codes: Sequence[bytes], max_bytes: int) -> NDArray[np.uint8]:
 
 
 def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
-    """The columns of the ones in each row; raises MessageError unless every row has `count`."""
+    """Return the column indices of the ones in each row, shape (rows, `count`).
+
+    Raises:
+        MessageError: A row does not have exactly `count` ones.
+    """
     rows, columns = bits.shape
     flat_positions = bits.ravel().view(bool).nonzero()[0]
     if len(flat_positions) != rows * count:
@@ -128,12 +142,15 @@ def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
 
 @lru_cache(maxsize=256)
 def max_index_bytes(dimension: int, count: int) -> int:
-    """The maximum size of the Rice code of `count` indices."""
+    """Return the maximum number of bytes in the Rice code of `count` indices."""
     return _code_bytes(dimension, count, rice_parameter(dimension, count))
 
 
 def mean_index_bits(dimension: int, count: int) -> float:
-    """The expected size of the Rice code of `count` random indices, whose gaps are geometric."""
+    """Return the expected number of bits in the Rice code of `count` random indices.
+
+    The gaps are approximated by a geometric distribution.
+    """
     width = rice_parameter(dimension, count)
     # The probability that a gap is at least 2^w, so that its unary part continues for another bit.
     continues = (1 - count / dimension) ** (1 << width)
@@ -155,7 +172,8 @@ def rice_parameter(dimension: int, kept: int) -> int:
 
 
 def _code_bytes(end: int, count: int, width: int) -> int:
-    """An upper bound on the size of a code: the gaps of indices below `end` sum to `end` − k."""
+    """Return an upper bound on the bytes of a code for `count` indices that are all below `end`."""
+    # The gaps sum to at most end − count, which limits the number of zeros in the unary part.
     max_unary_zeros = (end - count) >> width
     bit_count = count * (1 + width) + max_unary_zeros
     return (bit_count + 7) // 8

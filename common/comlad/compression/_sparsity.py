@@ -1,4 +1,7 @@
-"""The format and base class of the built-in sparsifiers, and top-k.
+"""The base class and wire format of the built-in sparsifiers, and the top-k sparsifier.
+
+A sparsifier C keeps k of the Q coordinates of a vector g. Its contraction factor α satisfies E‖C(g)
+− g‖² ≤ (1 − α)‖g‖².
 
 Sparsifiers Rice-code the indices of many devices as one batch. Each single-vector method calls its
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
@@ -37,7 +40,11 @@ Vectors = Sequence[NDArray[Any]]
 
 
 class BaseSparsifier(Validated, ABC):
-    """Sends `keep` values as floats, and Rice-coded indices unless the server chose them."""
+    """A base class for sparsifiers, whose subclasses only have to select the coordinates.
+
+    A payload holds the kept values as floats of type `dtype`. It also holds their Rice-coded
+    indices, unless the server has chosen the coordinates.
+    """
 
     __slots__ = ()
 
@@ -59,7 +66,11 @@ class BaseSparsifier(Validated, ABC):
         return "none"
 
     def kept_count(self, dimension: int) -> int:
-        """The number of kept coordinates: keep = 1 is one of them, but keep = 1.0 is all Q."""
+        """Return k, the number of coordinates to keep.
+
+        An integer `keep` is a count, and a float is a fraction. So keep = 1 keeps one coordinate,
+        whereas keep = 1.0 keeps all of them.
+        """
         if isinstance(self.keep, int):
             return self.keep
         part_length = dimension // self.parts
@@ -79,7 +90,12 @@ class BaseSparsifier(Validated, ABC):
 
     @abstractmethod
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
-        """The kept coordinates of each vector; if `lazy`, each is drawn only when it is needed."""
+        """Return the ascending indices of the coordinates to keep, for each vector.
+
+        If `lazy` is true, a device's indices must not be drawn until the caller iterates to them.
+        The caller then draws other random numbers in between, from a generator that the devices
+        share.
+        """
 
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         return self.compress_batch([vector], [draws])[0]
@@ -90,7 +106,13 @@ class BaseSparsifier(Validated, ABC):
         draws: Sequence[Draws],
         second_stage: Callable[[Payload, Draws], Payload] | None = None,
     ) -> list[Payload]:
-        """Compress vectors of equal length; `second_stage` re-encodes the kept values of each."""
+        """Compress the vectors of several devices.
+
+        Args:
+            vectors: One vector per device, each of shape (Q,).
+            draws: The source of randomness of each device.
+            second_stage: If given, it compresses the kept values of each payload further.
+        """
         dimension = len(vectors[0])
         write = FLOAT_TYPES[self.dtype].write
         scale = self._scale(dimension)
@@ -108,7 +130,8 @@ class BaseSparsifier(Validated, ABC):
                 payload = second_stage(payload, device_draws)
             payloads.append(payload)
 
-        if self.mask_scope == "none":
+        sends_indices = self.mask_scope == "none"
+        if sends_indices:
             index_rows = _as_matrix([payload.indices for payload in payloads])
             for payload, code in zip(payloads, encode_rows(index_rows, dimension), strict=True):
                 payload.index_bytes = code
@@ -118,6 +141,7 @@ class BaseSparsifier(Validated, ABC):
         return self.read_batch([(values, indices)], dimension, [mask])[0]
 
     def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
+        """Check and decode the messages of several devices, as `read` does for one message."""
         float_type = FLOAT_TYPES[self.dtype]
         expected_size = float_type.size(self.kept_count(dimension))
         value_bytes, index_bytes = zip(*sent, strict=True)
@@ -133,6 +157,10 @@ class BaseSparsifier(Validated, ABC):
         return cast("Indices", self.read_indices_batch([indices], dimension, [mask])[0])
 
     def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
+        """Check and decode the indices of several messages, as `read_indices` does for one.
+
+        Either all of the `masks` are None, or none of them is.
+        """
         if masks[0] is None:
             return list(decode_rows(codes, self.kept_count(dimension), dimension))
         if any(codes):  # the server chose the coordinates, so no indices may be sent
@@ -187,7 +215,7 @@ class TopK(BaseSparsifier):
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
-        _, counts = self._chunks(dimension)
+        _, counts = self._chunk_layout(dimension)
         requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
         require(bool(counts.all()), "keep", self.keep, requirement)
 
@@ -195,7 +223,7 @@ class TopK(BaseSparsifier):
         n = len(vectors)
         dimension = len(vectors[0])
         if self.chunk is not None:
-            _, counts = self._chunks(dimension)
+            _, counts = self._chunk_layout(dimension)
             return [_largest_of_chunks(vector, self.chunk, counts) for vector in vectors]
 
         counts = np.full(n, self.kept_count(dimension))
@@ -208,7 +236,7 @@ class TopK(BaseSparsifier):
         if self.chunk is None:
             return rows
 
-        boundaries, expected = self._chunks(dimension)
+        boundaries, expected = self._chunk_layout(dimension)
         for indices in rows:
             counts = np.diff(np.searchsorted(indices, boundaries))
             is_wrong = counts != expected
@@ -221,14 +249,14 @@ class TopK(BaseSparsifier):
         return rows
 
     def alpha(self, dimension: int) -> float:
-        boundaries, counts = self._chunks(dimension)
+        boundaries, counts = self._chunk_layout(dimension)
         kept_fractions = counts / np.diff(boundaries)
         return float(kept_fractions.min()) * (1 - FLOAT_TYPES[self.dtype].delta)
 
-    def _chunks(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
-        """The chunk boundaries from 0 to Q, and the number of coordinates kept per chunk."""
-        length = min(self.chunk or dimension, dimension)
-        boundaries = np.append(np.arange(0, dimension, length), dimension)
+    def _chunk_layout(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
+        """Return the chunk boundaries from 0 to Q, and the number of kept coordinates per chunk."""
+        chunk_length = min(self.chunk or dimension, dimension)
+        boundaries = np.append(np.arange(0, dimension, chunk_length), dimension)
         kept_before_boundary = boundaries * self.kept_count(dimension) // dimension
         return boundaries, np.diff(kept_before_boundary)
 
@@ -239,7 +267,7 @@ def _as_matrix(rows: Sequence[Any]) -> NDArray[Any]:
 
 
 def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int64]) -> Indices:
-    """The indices of each chunk's largest magnitudes, ascending; `counts` has one per chunk."""
+    """Return the ascending indices of the `counts[i]` largest magnitudes in each chunk i."""
     indices = []
     for start, rows in chunk_rows(vector, chunk):
         first_chunk = start // chunk
@@ -249,14 +277,21 @@ def _largest_of_chunks(vector: NDArray[Any], chunk: int, counts: NDArray[np.int6
 
 
 def _largest_of_rows(rows: NDArray[Any], counts: NDArray[np.int64]) -> Indices:
-    """The flat indices of each row's largest magnitudes, ascending; ties go to the lowest index."""
-    keys = np.abs(rows).view(f"i{rows.itemsize}")  # same order as the floats, with NaN on top
+    """Find the `counts[i]` largest magnitudes in each row i; ties go to the lowest index.
+
+    The result holds ascending indices into the flattened matrix.
+    """
+    # Viewed as integers, non-negative floats keep their order, and NaN is larger than all of them.
+    keys = np.abs(rows).view(f"i{rows.itemsize}")
     max_count = int(counts.max())
     largest = np.partition(keys, -max_count, axis=1)[:, -max_count:]
     largest = np.sort(largest, axis=1)
-    thresholds = largest[np.arange(len(rows)), -counts][:, None]
+    # The threshold of row i is its `counts[i]`-th largest key.
+    thresholds = largest[np.arange(len(rows)), -counts]
+    thresholds = thresholds[:, None]
 
     is_chosen = keys >= thresholds
+    # If several keys equal a threshold, keep only as many of them as the row has places for.
     if np.count_nonzero(is_chosen) > counts.sum():
         is_tied = keys == thresholds
         places_for_ties = counts - (largest > thresholds).sum(axis=1)
@@ -269,7 +304,7 @@ def read_all_indices(
     sparsifier: Sparsifier, codes: Sequence[bytes], dimension: int, masks: Masks
 ) -> list[Indices]:
     """Decode and check the indices of each message."""
-    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, "read_indices"):
+    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, method="read_indices"):
         return sparsifier.read_indices_batch(codes, dimension, masks)
 
     pairs = zip(codes, masks, strict=True)
@@ -280,6 +315,6 @@ def read_all_indices(
 
 
 def subset_bits(dimension: int, kept: int) -> float:
-    """The entropy of a uniformly random subset: log₂ of the number of subsets."""
+    """Return the entropy in bits of a uniformly random subset of `kept` coordinates."""
     log_subsets = lgamma(dimension + 1) - lgamma(kept + 1) - lgamma(dimension - kept + 1)
     return log_subsets / log(2)
