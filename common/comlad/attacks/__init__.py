@@ -3,9 +3,15 @@
 Read `_protocol.py` first: an `Attack` maps a device's `View` of a round to its message.
 `_reversed.py` has the simplest examples. The built-in attacks are selected by kind from `ATTACKS`.
 
-An experiment file fills in four parameters of an attack if they have no default: `f` (the number of
-Byzantine devices), `tolerate` (the number that the aggregator expects), `aggregator` and `trigger`
-(from [evaluation]). The run of an attack with a `trigger` reports `attack_success_rate`.
+When an experiment is loaded, four parameters of an attack are filled in from its other settings.
+This happens only if the file does not set the parameter, and its default is None or missing:
+
+- `f` becomes the number of Byzantine devices.
+- `tolerate` becomes the number of Byzantine devices that the aggregator expects.
+- `aggregator` becomes the aggregator of the experiment.
+- `trigger`, the input pattern of a backdoor, becomes the setting `evaluation.trigger`.
+
+If the attack has a trigger, the run also reports the metric `attack_success_rate`.
 """
 
 from comlad.attacks._adaptive import (

@@ -1,4 +1,10 @@
-"""Adaptive attacks that exploit one feature of a run: clipping, audits, compression or coding."""
+"""Adaptive attacks that exploit one feature of a run: clipping, audits, compression or coding.
+
+Each attack receives a `View`. `view.honest` is the vector that the device would send if it were
+honest, and `view.honest_vectors` holds the vectors of the honest devices. With a gradient code, a
+device combines the gradients of d data subsets. LAD is the method of Li, Allouah, Guerraoui,
+Skoglund and Xiao (arXiv 2603.28780).
+"""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -30,8 +36,9 @@ from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.problems import Objective
 
-_PROGRESS = "progress"  # x* − x_0
-_DIRECTION = "direction"  # h
+# The names of the vectors in an attack's state.
+_PROGRESS = "progress"  # `ModelNegation`: the trained model minus the initial model
+_DIRECTION = "direction"  # `Lone`: the accumulated honest mean h
 _Classes = Annotated[
     tuple[int, ...], lambda classes: len(classes) > 0, "must name at least one class"
 ]
@@ -49,11 +56,16 @@ class _NormBounded(Validated):
 
     uses_gradients = True
 
-    def _message(self, view: View, direction: Vector) -> Vector | Payload:
-        """Scale `direction` so that its norm after compression is about the target norm."""
+    def _scaled_message(self, view: View, direction: Vector) -> Vector | Payload:
+        """Build a message that points along `direction` and has about the target norm.
+
+        The target is `scale` times the largest norm of a subset's update, adjusted for the effect
+        that random sparsification has on an honest norm.
+        """
         updates = view.full_objective.gradients(view.model, np.arange(view.device_count))
         norm = self.scale * float(np.linalg.norm(updates, axis=1).max())
-        vector = np.resize(direction, len(view.honest))  # complex codes are wider
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the direction to fill them.
+        vector = np.resize(direction, len(view.honest))
 
         first, *later_stages = chain_stages(view.compressor)
         if not (isinstance(first, RandomSparsification) and first.index == "auto"):
@@ -68,6 +80,7 @@ class _NormBounded(Validated):
         exponent = 0.5 if first.scaled else -0.5
         norm *= (len(vector) / count) ** exponent
 
+        # Top-k has the same wire format as Rand-k, so the server cannot tell the difference.
         top_k = chain_compressors([TopK(count, first.dtype), *later_stages])
         return top_k.compress(_with_norm(vector, norm), Draws(lambda: view.rng))
 
@@ -91,14 +104,16 @@ class ModelNegation(_NormBounded):
     steps: PositiveInt = 100
 
     def __call__(self, view: View) -> Vector | Payload:
-        return self._message(view, self.next_state(view)[_PROGRESS])
+        return self._scaled_message(view, self.next_state(view)[_PROGRESS])
 
     def next_state(self, view: View) -> StateVectors:
+        # The attacker trains only once, in the first round.
         if view.state:
             return view.state
         return view.honest_vectors.cached(self, lambda: self._train(view))
 
     def _train(self, view: View) -> StateVectors:
+        """Run gradient descent on all data, and return the change of the model as the state."""
         objective = without_local_steps(view.full_objective)
         model = view.model
         step_size = 1.0
@@ -127,7 +142,7 @@ class ClassSwap(_NormBounded):
 
     def __call__(self, view: View) -> Vector | Payload:
         swapped = LabelFlip().poisoned(without_local_steps(view.full_objective))
-        return self._message(view, _mean_gradient(swapped, view.model, view))
+        return self._scaled_message(view, _mean_gradient(swapped, view.model, view))
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +178,7 @@ class SelectiveOmission(Validated):
 
 
 def _has_classes(objective: Any) -> bool:
+    """Return True if the objective is a classification problem."""
     if not hasattr(objective, "label_of"):
         return False
     # Floats are regression targets, except for the labels ±1 of logistic regression.
@@ -171,6 +187,7 @@ def _has_classes(objective: Any) -> bool:
 
 
 def _mean_gradient(objective: Objective, model: Vector, view: View) -> Vector:
+    """Compute the mean gradient over all data subsets at the given model, shape (Q,)."""
     all_subsets = np.arange(view.device_count)
     return np.asarray(objective.gradients(model, all_subsets).mean(axis=0))
 
@@ -204,10 +221,12 @@ class Lone(Validated):
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        is_sent, honest_norm = _honest_messages(view)
+        is_sent, honest_norm = _sent_coordinates_and_median_norm(view)
         vector = -self.next_state(view)[_DIRECTION]
 
         chooses_coordinates = isinstance(chain_stages(view.compressor)[0], TopK)
+        # If top-k leaves coordinates that no honest device sends, attack those. Otherwise, attack
+        # the largest `share` of the coordinates that the honest devices do send.
         if chooses_coordinates and not is_sent.all():
             vector[is_sent] = 0
         else:
@@ -225,8 +244,13 @@ class Lone(Validated):
         return {_DIRECTION: self.momentum * previous + view.honest_vectors.mean}
 
 
-def _honest_messages(view: View) -> tuple[NDArray[np.bool_], float]:
-    """A mask of the coordinates that any honest device sends, and the median message norm."""
+def _sent_coordinates_and_median_norm(view: View) -> tuple[NDArray[np.bool_], float]:
+    """Compress each honest vector as its device would, and summarize the payloads.
+
+    Returns:
+        A boolean mask of the coordinates that at least one honest device sends, shape (width,), and
+        the median norm of the compressed vectors.
+    """
     is_sent = np.zeros(len(view.honest), bool)
     norms = []
     for vector in view.honest_vectors:
@@ -265,6 +289,7 @@ class QuantizerRange(Validated):
         if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
             return view.compress(self.factor * view.honest)
 
+        # `scale_count` is the number of float64 scales at the start of the quantizer's payload.
         scale_count = getattr(quantizer, "scale_count", 0)
         if not scale_count:
             vector = view.honest.copy()
@@ -277,7 +302,8 @@ class QuantizerRange(Validated):
         value_bytes = scales.astype("<f8").tobytes() + codes
 
         values = payload.values
-        with suppress(MessageError):  # the server will reject it, so the values do not matter
+        # The server rejects invalid bytes, so their decoded values do not matter.
+        with suppress(MessageError):
             values = quantizer.read(value_bytes, b"", len(values), None).values
         return replace(payload, values=values, value_bytes=value_bytes)
 

@@ -1,4 +1,7 @@
-"""Apply an attack in a custom training loop, outside of a run."""
+"""Apply an attack in a custom training loop, outside of a run.
+
+The vectors have dimension Q. There are H honest devices and f Byzantine devices, n in total.
+"""
 
 import warnings
 from collections.abc import Mapping
@@ -30,10 +33,15 @@ _MANY_ROUNDS = 2**32  # stands in for the unknown length of the caller's loop
 
 @dataclass(slots=True)
 class AttackState:
-    """The state of an attack between the steps of a training loop; `attack` updates it."""
+    """The state of an attack between the steps of a training loop; `attack` updates it.
+
+    Args:
+        round: The number of times that `attack` has been called with this state.
+        devices: Maps each attacker's row in the result of `attack` to that attacker's state.
+    """
 
     round: int = 0
-    devices: dict[int, StateVectors] = field(default_factory=dict)  # by output row
+    devices: dict[int, StateVectors] = field(default_factory=dict)
 
 
 def attack(
@@ -55,13 +63,14 @@ def attack(
 
     Args:
         honest_vectors: An array, a tensor or a list of either, shape (H, Q).
-        kind: A kind, an [attack] table as a dictionary, or an attack object.
+        kind: The name of an attack, an attack object, or a dictionary with the name as "kind" and
+            the attack's parameters.
         f: The number of Byzantine devices.
         own: The vectors that the attackers would send if they were honest, shape (f, Q), for
             attacks such as sign-flip (default: the honest mean).
         rng: A generator or a seed for randomized attacks (default: unseeded).
-        state: For replay and mimic; pass the same object in every step. Without it, mimic uses only
-            the current step's vectors.
+        state: Needed by attacks that remember earlier steps, such as replay and mimic. Pass the
+            same object in every step. Without it, mimic uses only the current step's vectors.
         parameters: The parameters of the attack.
 
     Returns:
@@ -76,21 +85,20 @@ def attack(
     is_matrix = honest_matrix.ndim == 2 and honest_matrix.size > 0
     require(is_matrix, "honest_vectors.shape", honest_matrix.shape, "must be (H, Q) for H devices")
     require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
-    configured = _read_attack(kind, int(f), parameters)
+    configured = _build_attack(kind, int(f), parameters)
 
     honest = HonestVectors(lambda: honest_matrix)
     honest_count, width = honest_matrix.shape
     sent = np.empty((f, width), honest_matrix.dtype)
     own_vectors = np.broadcast_to(honest.mean, sent.shape) if own is None else to_array("own", own)
-    require(
-        own_vectors.shape == sent.shape, "own.shape", own_vectors.shape, f"must be {sent.shape}"
-    )
+    has_right_shape = own_vectors.shape == sent.shape
+    require(has_right_shape, "own.shape", own_vectors.shape, f"must be {sent.shape}")
 
     n = honest_count + f
     rng = np.random.default_rng(rng)
     with error_context(f"{type(configured).__name__}:"):
         if f > 0:
-            _check(configured, n, has_state=state is not None)
+            _check_usable_in_loop(configured, n, has_state=state is not None)
         state = state or AttackState()
         for row, own_vector in enumerate(own_vectors):
             loop_view = _LoopView(
@@ -113,7 +121,10 @@ def attack(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _LoopView:
-    """The subset of a `View` that exists outside of a run."""
+    """The fields of a `View` that exist outside of a run.
+
+    An attack that reads any other member of `View` gets a ConfigError that names the member.
+    """
 
     honest: NDArray[Any]
     honest_vectors: HonestVectors
@@ -140,9 +151,10 @@ def _attack_vector(configured: Attack, view: View) -> NDArray[Any]:
     return cast("NDArray[Any]", message)
 
 
-def _read_attack(
+def _build_attack(
     kind: str | Mapping[str, object] | Attack, f: int, parameters: dict[str, Any]
 ) -> Attack:
+    """Construct the attack from the arguments of `attack`; an attack object is returned as is."""
     # Imported here because the package, which holds the registry, imports this module.
     from comlad.attacks import ATTACKS
 
@@ -159,11 +171,12 @@ def _read_attack(
     return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
 
 
-def _check(configured: Attack, n: int, *, has_state: bool) -> None:
+def _check_usable_in_loop(configured: Attack, n: int, *, has_state: bool) -> None:
     """Raise ConfigError if the attack cannot work in a custom loop; warn if it has no effect."""
     if isinstance(configured, PoisonsData):
         raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
 
+    # An omniscient attack can do without state, because it has the current honest vectors.
     is_omniscient = getattr(configured, "uses_honest_vectors", False)
     needs_state = isinstance(configured, StatefulAttack) and not is_omniscient
     if needs_state and not has_state:

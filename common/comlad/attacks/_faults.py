@@ -1,4 +1,8 @@
-"""Device and network faults: crashes, stale messages, bit errors, constants and noise."""
+"""Device and network faults: crashes, stale messages, bit errors, constants and noise.
+
+`view.honest` is the vector that the device would send if it were honest. The `no_effect` methods
+return a warning if the parameters make an attack harmless; see `ReportsNoEffect`.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -21,8 +25,9 @@ from comlad.estimators import StateVectors
 class Crash(Validated):
     """A crash-stop fault: the device stops replying from a given round on.
 
-    The device stays connected, so networked rounds wait for it, by default for 10 s. Set [devices]
-    deadline_s to slightly more than honest devices need. A single-process run does not wait.
+    The device stays connected, so networked rounds wait for it, by default for 10 s. To shorten the
+    wait, set `devices.deadline_s` to slightly more than honest devices need. A single-process run
+    does not wait.
 
     Attacker knowledge: none.
 
@@ -43,7 +48,9 @@ class Crash(Validated):
 
 @dataclass(frozen=True, slots=True)
 class _DelayedAttack(Validated):
-    """An attack that uses a stale array; its state holds the recent arrays, keyed by round.
+    """A base class for attacks that use a model or a vector from an earlier round.
+
+    The state holds the arrays of recent rounds. Its keys are the round numbers as strings.
 
     Args:
         delay: The staleness of the model or vector, in rounds.
@@ -57,9 +64,9 @@ class _DelayedAttack(Validated):
         return f"delay = {self.delay} is too long for a run of {rounds} rounds"
 
     def _state_with(self, view: View, array: Vector) -> StateVectors:
-        """The state with this round's array, and without the arrays that are no longer needed."""
-        used_round = view.round - self.delay
-        state = {round: stored for round, stored in view.state.items() if int(round) > used_round}
+        """Add this round's array to the state, and drop the arrays that no later round needs."""
+        oldest_needed_round = view.round + 1 - self.delay
+        state = {key: old for key, old in view.state.items() if int(key) >= oldest_needed_round}
         state[str(view.round)] = array
         return state
 
@@ -121,8 +128,9 @@ class BitFlip(Validated):
     rate: Fraction = 1.0
 
     def __call__(self, view: View) -> Vector:
-        width = len(view.honest)
-        dtype = view.honest.dtype
+        honest_vector = view.honest
+        width = len(honest_vector)
+        dtype = honest_vector.dtype
         is_affected = view.rng.random(width) < self.rate
 
         bit_count = 8 * dtype.itemsize
@@ -133,7 +141,8 @@ class BitFlip(Validated):
 
         unsigned = np.dtype(f"u{dtype.itemsize}")
         masks = is_affected.astype(unsigned) << positions.astype(unsigned)
-        flipped = view.honest.view(unsigned) ^ masks
+        bit_patterns = honest_vector.view(unsigned)
+        flipped = bit_patterns ^ masks
         return np.asarray(flipped).view(dtype)
 
 

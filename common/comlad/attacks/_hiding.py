@@ -1,4 +1,8 @@
-"""Attacks that hide among the honest vectors: they perturb their mean, or copy one of them."""
+"""Attacks that hide among the honest vectors: they perturb their mean, or copy one of them.
+
+There are n devices, f of which are Byzantine. The H honest vectors c_i have the coordinate-wise
+mean M and standard deviation σ.
+"""
 
 from dataclasses import dataclass
 from statistics import NormalDist
@@ -19,8 +23,9 @@ from comlad.config import (
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 
-# The precision of γ in the paper's released code.
-_PRECISION = 1e-5
+# The min-max search stops at this step size, as in the code that Shejwalkar and Houmansadr
+# released.
+_GAMMA_PRECISION = 1e-5
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +72,7 @@ class ALittleIsEnough(Validated):
             n = view.participants or view.device_count
             f = self.f
             if f is None:
+                # Count the attackers of this round. The formula for z allows at most half of n.
                 f = min(n - len(honest), n // 2)
             z = largest_z(n, f)
 
@@ -75,7 +81,11 @@ class ALittleIsEnough(Validated):
 
 
 def largest_z(n: int, f: int) -> float:
-    """The z of ALIE for f of n devices; raises ConfigError if there is none."""
+    """Return the z that the ALIE paper derives for f attackers among n devices.
+
+    Raises:
+        ConfigError: There are fewer than 3 devices, or the attackers already have a majority.
+    """
     if n < 3:
         raise ConfigError(f"ALIE requires at least 3 devices, but there are {n}", key="f")
     supporters = n // 2 + 1 - f  # s, the honest devices that the attackers need for a majority
@@ -119,17 +129,19 @@ class MinMax(Validated):
 
         gamma = self._largest_gamma(honest, p)
         if self.start is not None:
-            gamma = _search(largest=gamma, start=self.start)
+            gamma = _search_gamma(largest=gamma, start=self.start)
         return honest.mean + gamma * p
 
     def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
-        # With a_i = c_i − M: ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖². Setting this equal to the
-        # squared diameter gives a quadratic equation in γ for each i.
-        # The limit is the smallest of their positive roots.
+        """Return the largest γ for which M + γ p passes the attack's distance test."""
+        # Let a_i = c_i − M. Then ‖m − c_i‖² = ‖a_i‖² − 2γ⟨a_i, p⟩ + γ²‖p‖². Setting this equal to
+        # the squared diameter gives a quadratic equation in γ for each i. The result is the
+        # smallest of their positive roots.
         a_squared = honest.gram.diagonal()
         a_dot_p = honest.project(p)
         p_squared = float(p @ p)
-        squared_diameter = (a_squared[:, None] + a_squared - 2 * honest.gram).max()
+        pair_distances = a_squared[:, None] + a_squared - 2 * honest.gram  # squared, shape (H, H)
+        squared_diameter = pair_distances.max()
         slack = np.maximum(squared_diameter - a_squared, 0)
         numerators = a_dot_p + np.sqrt(a_dot_p**2 + p_squared * slack)
         return float(numerators.min()) / p_squared
@@ -145,16 +157,22 @@ class MinSum(MinMax):
     """
 
     def _largest_gamma(self, honest: HonestVectors, p: Vector) -> float:
-        # After subtracting Σ_i ‖c_i − M‖² and dividing by H, this is γ²‖p‖² ≤ max_i ‖c_i − M‖².
+        # Subtracting Σ_i ‖c_i − M‖² from both sides of the condition, and dividing by H, leaves
+        # γ²‖p‖² ≤ max_i ‖c_i − M‖².
         return float(np.sqrt(honest.squared_distances.max() / float(p @ p)))
 
 
-def _search(largest: float, start: float) -> float:
-    """Run Algorithm 1 of the paper, and return the last γ ≤ `largest`, or 0 if there is none."""
+def _search_gamma(largest: float, start: float) -> float:
+    """Search for γ as in Algorithm 1 of Shejwalkar and Houmansadr, halving the step each time.
+
+    `largest` is the exact limit, so a value passes the distance test if it is at most `largest`.
+    The result is the last value that passed, or 0 if none did.
+    """
     gamma = start
     step = start
     best = 0.0
-    while step > _PRECISION:  # the paper tests |best − γ|, which rounding can keep too large
+    # The paper stops when |best − γ| is small, but rounding can prevent that. Test the step.
+    while step > _GAMMA_PRECISION:
         step /= 2
         if gamma <= largest:
             best = gamma
@@ -195,38 +213,40 @@ class Mimic(Validated):
         return honest[copied_row]
 
     def next_state(self, view: View) -> StateVectors:
-        # Keyed by identity, because all Byzantine devices of a process share one state.
+        # The Byzantine devices of a process normally share one state object, so including its
+        # identity in the key lets them share this computation too.
         key = (self, "state", id(view.state.get("direction")))
         return view.honest_vectors.cached(key, lambda: self._learn(view.honest_vectors, view.state))
 
     def _learn(self, honest: HonestVectors, state: StateVectors) -> StateVectors:
         """Run one warmup round: a step of power iteration on the honest vectors' covariance."""
-        rounds = int(state["rounds"][0]) if state else 0
-        if rounds >= self.warmup:
+        learned_rounds = int(state["rounds"][0]) if state else 0
+        if learned_rounds >= self.warmup:
             return state
 
-        if rounds == 0:
+        if learned_rounds == 0:
             running_mean = honest.mean
             farthest = honest[int(honest.squared_distances.argmax())]
             z = farthest - running_mean
         else:
-            running_mean = (rounds * state["mean"] + honest.mean) / (rounds + 1)
+            running_mean = (learned_rounds * state["mean"] + honest.mean) / (learned_rounds + 1)
             z = state["direction"]
 
-        # c_j − µ = (c_j − M) + shift, and the sum of c_j − M is zero.
+        # Compute v = Σ_j (c_j − µ)⟨c_j − µ, z⟩. Write c_j − µ as (c_j − M) + shift. The mixed terms
+        # vanish, because the c_j − M sum to zero.
         v = honest.combine(honest.project(z))
         shift = honest.mean - running_mean
         v += len(honest) * (shift @ z) * shift
-        z = unit(rounds * z + unit(v))
-        return {"direction": z, "mean": running_mean, "rounds": np.array([rounds + 1.0])}
+        z = unit(learned_rounds * z + unit(v))
+        return {"direction": z, "mean": running_mean, "rounds": np.array([learned_rounds + 1.0])}
 
 
 @dataclass(frozen=True, slots=True)
 class Oldest:
     """A copy of the stalest honest update in the server's cache, which amplifies its staleness.
 
-    The attack needs [devices] max_staleness and the in-process engine. Without them, it sees no
-    stale updates, and copies the update of the honest device with the lowest id.
+    The attack needs `devices.max_staleness` and the in-process engine. Without them, it sees no
+    stale updates, and copies the update of the honest device with the lowest ID.
 
     Attacker knowledge: the cached updates of all honest devices, and their staleness.
     """

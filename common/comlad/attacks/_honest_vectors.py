@@ -1,4 +1,8 @@
-"""The vectors of all honest devices, for omniscient attacks."""
+"""The vectors of all honest devices, for omniscient attacks.
+
+An *omniscient* attacker knows these vectors before it sends its own. Each vector has `width`
+values, and M is the mean of the vectors.
+"""
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import cached_property
@@ -11,7 +15,7 @@ from numpy.typing import NDArray
 T = TypeVar("T")
 
 # The number of values that are centered at a time, to avoid a second copy of all vectors.
-_BLOCK = 2**18
+_BLOCK_VALUES = 2**18
 
 
 class HonestVectors(NDArrayOperatorsMixin):
@@ -42,6 +46,7 @@ class HonestVectors(NDArrayOperatorsMixin):
         return np.array(self.vectors, dtype) if copy else np.asarray(self.vectors, dtype)
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, /, *inputs: Any, **options: Any) -> Any:
+        """Apply a numpy operation, such as `2 * honest`, to the underlying array."""
         if "out" in options:
             options["out"] = _unwrapped(options["out"])
         return getattr(ufunc, method)(*_unwrapped(inputs), **options)
@@ -56,6 +61,7 @@ class HonestVectors(NDArrayOperatorsMixin):
         return cast("NDArray[np.float64]", self.vectors[index])
 
     def __getattr__(self, name: str) -> Any:
+        """Forward the other public attributes of an array, such as `shape`, to `vectors`."""
         if name.startswith("_") or not hasattr(np.ndarray, name):
             return object.__getattribute__(self, name)  # raises the usual error
         return getattr(self.vectors, name)
@@ -76,14 +82,17 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     @cached_property
     def mean(self) -> NDArray[np.float64]:
-        """M = Σ_j c_j / H, shape (width,); also callable like an array's `mean(axis=0)`."""
+        """The mean M = Σ_j c_j / H, shape (width,).
+
+        The result can also be called, so that `honest.mean(axis=0)` works as it does for an array.
+        """
         mean = _read_only(self.vectors.mean(axis=0)).view(_CallableMean)
         mean.matrix = self.vectors
         return mean
 
     @cached_property
     def deviation(self) -> NDArray[np.float64]:
-        """The coordinate-wise standard deviation σ = √(Σ_j (c_j − M)² / (H − 1))."""
+        """The standard deviation σ = √(Σ_j (c_j − M)² / (H − 1)) per coordinate, shape (width,)."""
         blocks = self._centered_blocks()
         sums_of_squares = np.concatenate([(block**2).sum(axis=0) for _, block in blocks])
         degrees_of_freedom = max(len(self) - 1, 1)
@@ -91,25 +100,25 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     @cached_property
     def gram(self) -> NDArray[np.float64]:
-        """⟨c_i − M, c_j − M⟩, shape (H, H)."""
+        """The inner products ⟨c_i − M, c_j − M⟩ of the centered vectors, shape (H, H)."""
         return _read_only(self._sum_over_blocks(lambda _, block: block @ block.T))
 
     @cached_property
     def squared_distances(self) -> NDArray[np.float64]:
-        """‖c_j − M‖², shape (H,)."""
+        """The squared distance ‖c_j − M‖² of each vector from the mean, shape (H,)."""
         return _read_only(self._sum_over_blocks(lambda _, block: (block**2).sum(axis=1)))
 
     @cached_property
     def norms(self) -> NDArray[np.float64]:
-        """‖c_j‖, shape (H,)."""
+        """The Euclidean norm ‖c_j‖ of each vector, shape (H,)."""
         return _read_only(np.array([np.sqrt(vector @ vector) for vector in self.vectors]))
 
     def project(self, direction: NDArray[np.float64]) -> NDArray[np.float64]:
-        """⟨c_j − M, direction⟩, shape (H,)."""
+        """Return the inner product ⟨c_j − M, direction⟩ for each vector, shape (H,)."""
         return self._sum_over_blocks(lambda columns, block: block @ direction[columns])
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Σ_j weights_j (c_j − M), shape (width,)."""
+        """Return the sum Σ_j weights[j] · (c_j − M) of the centered vectors, shape (width,)."""
         result = np.empty_like(self.mean, subok=False)
         for columns, centered in self._centered_blocks():
             result[columns] = weights @ centered
@@ -125,9 +134,9 @@ class HonestVectors(NDArrayOperatorsMixin):
         return total
 
     def _centered_blocks(self) -> Iterator[tuple[slice, NDArray[np.float64]]]:
-        """The matrix of c_j − M, a block of columns at a time."""
+        """Yield the centered vectors c_j − M in blocks, each with the slice of its columns."""
         count, width = self.vectors.shape
-        step = max(1, _BLOCK // count)
+        step = max(1, _BLOCK_VALUES // count)
         for start in range(0, width, step):
             columns = slice(start, start + step)
             yield columns, self.vectors[:, columns] - self.mean[columns]

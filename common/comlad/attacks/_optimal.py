@@ -1,4 +1,9 @@
-"""Attacks that simulate the server's aggregator, and send the most damaging of their candidates."""
+"""Attacks that simulate the server's aggregator, and send the most damaging of their candidates.
+
+There are n devices, f of which are Byzantine and send the same vector. M and σ are the
+coordinate-wise mean and standard deviation of the honest vectors. ByzFL is a library of robust
+aggregators and attacks, from which the line search is taken.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -24,13 +29,17 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 
-# The constants of ByzFL's line search.
+# The line search of `maximize` starts with this step, as in ByzFL.
 _FIRST_STEP = 10.0
-_CONTRACTION = 0.8
-_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)  # the multiples of `size` that `adapt` tries
+# Once a step has failed, each later step is this fraction of the previous one, as in ByzFL.
+_STEP_CONTRACTION = 0.8
+# With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
+_SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
 
 
-@dataclass(frozen=True)  # without slots, which would rule out a second base with fields
+# This class has no slots: `OptimalBackdoor` also inherits from `Backdoor`, and Python does not
+# allow two base classes with slots.
+@dataclass(frozen=True)
 class _KnowsAggregator(Validated):
     """An attack that knows the honest vectors and the server's aggregator.
 
@@ -38,8 +47,8 @@ class _KnowsAggregator(Validated):
         aggregator: The aggregator to attack, as a table (default in an experiment file:
             [aggregator]).
         f: The number of Byzantine devices (default in an experiment file: the number in the run).
-        tolerate: The number of Byzantine devices that the aggregator expects (default: f, or in an
-            experiment file [devices] tolerate).
+        tolerate: The number of Byzantine devices that the aggregator expects. In an experiment
+            file, the default is `devices.tolerate`; elsewhere, it is f.
     """
 
     aggregator: Aggregation
@@ -61,7 +70,7 @@ class _OptimalAttack(_KnowsAggregator, ABC):
 
     @abstractmethod
     def vector(self, honest: HonestVectors, tau: float) -> Vector:
-        """The message for a factor, shape (width,)."""
+        """Return the vector that the attackers send for the factor τ, shape (width,)."""
 
     def check(self, devices: int) -> None:
         require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
@@ -70,6 +79,7 @@ class _OptimalAttack(_KnowsAggregator, ABC):
             self.aggregator.check_run(devices, tolerate)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
+        # With f = 0, the simulation contains no attacker, so every τ has the same effect.
         if self.f == 0:
             return "f = 0 searches without any Byzantine vector; use at least 1"
         if self.evaluations == 1:
@@ -83,11 +93,11 @@ class _OptimalAttack(_KnowsAggregator, ABC):
         honest = view.honest_vectors
         effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
 
-        def error(tau: float) -> float:
+        def squared_error(tau: float) -> float:
             difference = effect(self.vector(honest, tau))
             return float(difference @ difference)
 
-        best_tau = maximize(error, self.evaluations)
+        best_tau = maximize(squared_error, self.evaluations)
         return self.vector(honest, best_tau)
 
 
@@ -131,33 +141,38 @@ class OptimalInnerProductManipulation(_OptimalAttack):
 class OptimalBackdoor(_KnowsAggregator, Backdoor):
     """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
 
-    The attacker wants the aggregate to be M + p, where M is the honest mean. In every round, it
-    simulates the aggregator on six candidates, ignoring compression, and sends the one that comes
-    closest to that goal. One candidate is M + (n/f) p. Three are M + r p/‖p‖, where r is 0.5, 1 or
-    2 times the median distance of the honest vectors from M. Two are M + z σ sign(p), where z is
-    0.7 or 3 and σ is the standard deviation of the honest vectors (as in `alie`).
+    This attack is comlad's own. The attacker wants the aggregate to be M + p, where M is the honest
+    mean. In every round, it simulates the aggregator on f copies of each of six candidates,
+    ignoring compression, and sends the candidate that comes closest to that goal.
+
+    One candidate is M + (n/f) p, which reaches the goal exactly against the plain mean. Three are
+    M + r p/‖p‖, where r is 0.5, 1 or 2 times the median distance of the honest vectors from M. Two
+    are M + z σ sign(p), where z is 0.7 or 3 and σ is the standard deviation of the honest vectors
+    (as in `alie`).
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
     """
 
+    # By default, poison all samples: M already supplies the progress on clean data.
     fraction: Fraction = 1.0
 
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
-        p = view.honest  # computed on the poisoned data
+        # This device trains on poisoned data, so its "honest" vector is the poisoned update p.
+        poisoned = view.honest
         f = max(self.f, 1)
         n = len(honest) + f
         effect = aggregator_effect(view, self.aggregator, f=f, tolerate=self.tolerate)
 
-        # p, scaled to the median distance of the honest vectors from their mean.
-        p_squared = (p @ p) or 1
-        inlier = p * np.sqrt(np.median(honest.squared_distances) / p_squared)
-        shifts = [p * n / f, inlier / 2, inlier, inlier * 2]
+        # Scale p to the median distance of the honest vectors from their mean.
+        squared_norm = (poisoned @ poisoned) or 1
+        inlier = poisoned * np.sqrt(np.median(honest.squared_distances) / squared_norm)
+        shifts = [poisoned * n / f, inlier / 2, inlier, inlier * 2]
         for z in (0.7, 3):
-            shifts.append(z * honest.deviation * np.sign(p))
+            shifts.append(z * honest.deviation * np.sign(poisoned))
 
         def distance_from_goal(vector: Vector) -> float:
-            return float(np.linalg.norm(effect(vector) - p))
+            return float(np.linalg.norm(effect(vector) - poisoned))
 
         candidates = [honest.mean + shift for shift in shifts]
         return min(candidates, key=distance_from_goal)
@@ -166,34 +181,44 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
 def aggregator_effect(
     view: View, aggregator: Aggregation, f: int, tolerate: int | None
 ) -> Callable[[Vector], Vector]:
-    """Return a function that maps the attackers' common vector to aggregate − M.
+    """Return a function that simulates the aggregator for a vector that all attackers send.
+
+    That function returns the difference between the aggregate and the honest mean M.
 
     Args:
         view: The attacker's view, which provides the honest vectors and their mean M.
         aggregator: The aggregator to simulate.
-        f: The number of copies of the attackers' vector.
+        f: The number of copies of the attackers' vector. More copies are used if the aggregator
+            would otherwise have too few vectors.
         tolerate: The number of Byzantine devices that the aggregator expects; None means f.
     """
     honest = view.honest_vectors
     honest_count, width = honest.vectors.shape
     if tolerate is None:
         tolerate = f
-    # A round may sample more than f attackers, which leaves too few honest vectors for only f.
-    while honest_count + f < view.device_count and aggregator.shortfall(honest_count + f, tolerate):
-        f += 1
+    # If a round samples more than f attackers, the honest vectors and f copies can be too few for
+    # the aggregator. Add copies until they are enough, or until all devices are accounted for.
+    copies = f
+    while honest_count + copies < view.device_count:
+        if not aggregator.shortfall(honest_count + copies, tolerate):
+            break
+        copies += 1
 
-    rows = np.empty((honest_count + f, width))
+    rows = np.empty((honest_count + copies, width))
     rows[:honest_count] = honest.vectors
 
-    # Keep the real ids of the honest devices, because an aggregator may trust one of them.
+    # Keep the real IDs of the honest devices, because an aggregator may trust one of them.
     honest_ids = honest.devices or range(honest_count)
-    unused_ids = sorted(set(range(len(rows))).difference(honest_ids))
-    devices = (*honest_ids, *unused_ids[:f])
+    taken_ids = set(honest_ids)
+    unused_ids = [device for device in range(len(rows)) if device not in taken_ids]
+    devices = (*honest_ids, *unused_ids[:copies])
 
     def effect(vector: Vector) -> Vector:
         rows[honest_count:] = vector
+        # Every candidate gets the same random draws, so that their effects are comparable.
         rng = Generator(Philox(view.round))
-        return aggregator(rows, Context(tolerate, rng, devices)) - honest.mean
+        context = Context(f=tolerate, generator=rng, devices=devices)
+        return aggregator(rows, context) - honest.mean
 
     return effect
 
@@ -203,6 +228,8 @@ def maximize(function: Callable[[float], float], evaluations: int) -> float:
 
     The search starts at 0 and takes steps of 10, 20, 40, … while the value increases. After that it
     keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
+
+    `evaluations` is the number of times that the function is called.
     """
     best = 0.0
     best_value = function(best)
@@ -215,18 +242,21 @@ def maximize(function: Callable[[float], float], evaluations: int) -> float:
             best_value = value
         else:
             is_growing = False
-        step *= 2 if is_growing else _CONTRACTION
+        step *= 2 if is_growing else _STEP_CONTRACTION
     return best
 
 
 @dataclass(frozen=True, slots=True)
 class Shift(Validated):
-    """The honest mean, shifted in a mixture of directions: M + size · r · p/‖p‖.
+    """The honest mean, shifted by a chosen distance in a mixture of directions.
 
-    This family of attacks is comlad's own. A study can `search` for the most damaging parameters. M
-    and σ are the mean and standard deviation of the honest vectors c_j, and r² is the mean of
-    ‖c_j − M‖². With size 1, the vector is as far from M as a typical honest one. p is a sum of six
-    unit vectors, weighted by the parameters `mean` through `noise` below.
+    The attack sends M + size · r · p/‖p‖. M and σ are the mean and standard deviation of the honest
+    vectors c_j, and r² is the mean of ‖c_j − M‖². With size 1, the vector is therefore as far from
+    M as a typical honest one. The direction p is a weighted sum of six unit vectors, and the
+    parameters `mean` through `noise` below are their weights.
+
+    This family of attacks is comlad's own. The [search] table of a study file can tune the
+    parameters for the most damage.
 
     Attacker knowledge: the vectors of all honest devices; with `adapt`, also the aggregator.
 
@@ -258,6 +288,7 @@ class Shift(Validated):
     aggregator: Aggregation | None = None
     tolerate: NonNegativeInt | None = None
 
+    # The fields with these names are mixing weights, not vectors.
     DIRECTIONS = ("mean", "deviation", "own", "model", "shortest", "noise")
     uses_honest_vectors = True
 
@@ -284,10 +315,11 @@ class Shift(Validated):
         assert self.aggregator is not None
         n = view.participants or view.device_count
         effect = aggregator_effect(view, self.aggregator, f=n - len(honest), tolerate=self.tolerate)
-        candidates = (honest.mean + factor * shift for factor in _SIZE_FACTORS)
+        candidates = (honest.mean + factor * shift for factor in _SHIFT_SIZE_FACTORS)
         return max(candidates, key=lambda vector: float(effect(vector) @ p))
 
     def _direction(self, view: View) -> Vector:
+        """Compute the direction p, shape (width,). It is not normalized."""
         honest = view.honest_vectors
         p = -self.mean * unit(honest.mean)
         if self.deviation:
@@ -295,10 +327,12 @@ class Shift(Validated):
         if self.own:
             p -= self.own * unit(view.honest)
         if self.model:
-            p += self.model * unit(np.resize(view.model, len(p)))  # complex codes are wider
+            # A complex-valued code sends 2Q numbers, so `np.resize` repeats the model to fill them.
+            repeated_model = np.resize(view.model, len(p))
+            p += self.model * unit(repeated_model)
         if self.shortest:
-            shortest = honest[int(honest.norms.argmin())]
-            p += self.shortest * unit(shortest - honest.mean)
+            shortest_vector = honest[int(honest.norms.argmin())]
+            p += self.shortest * unit(shortest_vector - honest.mean)
         if self.noise:
             rng = Generator(Philox(0))  # the same noise in every round
             p += self.noise * unit(honest.deviation * rng.normal(size=len(p)))

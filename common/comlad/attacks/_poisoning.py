@@ -1,4 +1,11 @@
-"""Data poisoning: flipped labels, and backdoors, which control the prediction for a trigger."""
+"""Data poisoning attacks: flipped labels and backdoors.
+
+A *backdoor* makes the model predict a target label for any input that contains a *trigger*, such as
+a small patch of pixels, while the model stays accurate on clean inputs.
+
+An attack with a `poisoned` method replaces the data of its device, and the device then trains as an
+honest one would. For such an attack, `view.honest` is the update computed on the poisoned data.
+"""
 
 from dataclasses import dataclass
 
@@ -53,10 +60,13 @@ class Backdoor(Validated):
             object.__setattr__(self, "trigger", Trigger())
 
     def poisoned(self, objective: Objective, rank: int = 0, attackers: int = 1) -> Objective:
-        """The objective on the poisoned samples.
+        """Return the objective in which `fraction` of the samples have the trigger and its target.
 
-        An attack that sets `divides_trigger` is called with the attacker's `rank` and the number of
-        `attackers`, and then uses only that attacker's part of the trigger.
+        Args:
+            objective: The objective on the clean data.
+            rank: The position of this attacker among all attackers, counted from 0.
+            attackers: The number of attackers among which the trigger is divided. Only an attack
+                that sets `divides_trigger` is called with `rank` and `attackers`.
         """
         assert self.trigger is not None
         return self.trigger.poisoned(objective, self.fraction, rank, attackers)
@@ -70,8 +80,8 @@ class ModelReplacement(Backdoor):
     """The poisoned update, scaled up to outweigh the honest updates in the mean.
 
     Bagdasaryan et al., "How To Backdoor Federated Learning", AISTATS 2020, Equation 3
-    (train-and-scale). With [local] steps, attacking in a single round near the end is enough; set
-    that round with [attack] schedule.
+    (train-and-scale). If devices take local steps, attacking in a single round near the end is
+    enough; choose that round with `attack.schedule`.
 
     Attacker knowledge: the data of its own subsets, and the numbers of devices and attackers.
 
@@ -130,6 +140,7 @@ class BoundedBackdoor(Backdoor):
     def __call__(self, view: View) -> Vector:
         target_norm = self.norm
         if target_norm is None:
+            # Unlike `view.honest`, `coded_gradient` uses the clean data.
             target_norm = float(np.linalg.norm(view.coded_gradient(view.task)))
         poisoned_norm = float(np.linalg.norm(view.honest)) or 1.0
         return target_norm / poisoned_norm * view.honest
@@ -165,7 +176,8 @@ class ToleranceBackdoor(Validated):
         clean = without_local_steps(view.objective)
         poisoned = self.trigger.poisoned(clean)
         poisoned_gradient = poisoned.gradients(view.model, view.subsets).sum(axis=0)
-        signs = np.resize(np.sign(poisoned_gradient), len(view.honest))  # complex codes are wider
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the signs to fill them.
+        signs = np.resize(np.sign(poisoned_gradient), len(view.honest))
 
         batch_size = view.samples[0].shape[-1] if view.samples else None
         tau = rounding_bound(clean, batch_size)
@@ -174,5 +186,9 @@ class ToleranceBackdoor(Validated):
 
 
 def without_local_steps(objective: Objective) -> Objective:
-    """The problem's own objective, even if the view's objective returns local updates."""
+    """Return an objective whose `gradients` are true gradients.
+
+    If devices take local steps, a view's objective wraps the problem's objective, and returns local
+    updates in place of gradients. This function removes that wrapper.
+    """
     return getattr(objective, "base", objective)

@@ -1,4 +1,9 @@
-"""The interface of attacks: a Byzantine device's inputs and output, and when it attacks."""
+"""The interface of attacks: a Byzantine device's inputs and output, and when it attacks.
+
+A run has N devices and N data subsets, and f_k is the loss on subset k. In round t, the model x_t
+has Q parameters. The gradient code gives each device a task, which selects d subsets, and the
+device combines their gradients into one *coded gradient*.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +24,7 @@ from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
 Vector = NDArray[np.float64]
+# The type of an attack parameter that amplifies a vector.
 Gain = Annotated[float, lambda gain: 1 <= gain < np.inf, "must be finite and at least 1"]
 
 
@@ -26,20 +32,25 @@ Gain = Annotated[float, lambda gain: 1 <= gain < np.inf, "must be finite and at 
 class View:
     """The information that is available to a Byzantine device in a round.
 
-    `width` is the size of a coded gradient: Q, or 2Q for complex codes.
+    In the shapes below, "width" is the length of a coded gradient. It is Q, except that a
+    complex-valued code sends Q real parts and Q imaginary parts.
 
     Args:
-        honest: The uncompressed vector that the device would send if it were honest, shape
-            (width,). This is its coded gradient, or its momentum with an estimator such as
-            Byz-DM21.
+        honest: The uncompressed vector that the device would send if it followed the protocol,
+            shape (width,). This is its coded gradient, or its momentum if the estimator has one. If
+            the attack poisons the device's data, the vector is computed from the poisoned data.
+        round: The number of the round, t, counted from 0.
+        device: The ID of this device.
         device_count: N, including the Byzantine devices.
-        task: T_i, the device's row of the task matrix.
+        task: The device's task in this round, from 0 to N − 1.
         subsets: The data subsets of its task, shape (d,).
-        model: x_t, shape (Q,).
-        permutation: p_t, shape (N,); None if the device receives only its own subsets and does not
-            know the run's seed.
-        objective: The functions f_1..f_N. With fixed tasks, it may contain only the device's own
-            subsets. With [local] steps, its "gradients" are the honest local updates.
+        model: The current model x_t, shape (Q,).
+        permutation: This round's permutation of the data subsets, shape (N,), from which
+            `coding.subsets` finds the subsets of any task. None if the device receives only its own
+            subsets and does not know the run's seed.
+        objective: The losses of the subsets. With fixed tasks, it may contain only the device's own
+            subsets. If devices take local steps, its "gradients" are the honest local updates.
+        coding: The gradient code of the run.
         compressor: The compressor of the device's honest message in this round.
         compress: Compresses a vector with the same random draws as the honest message.
         generator: Creates `rng` on first use.
@@ -86,7 +97,7 @@ class View:
         """Compute the coded gradient of a task, shape (width,), from its d gradients.
 
         Args:
-            task: A row of the task matrix. The device's own task uses its minibatch; other tasks
+            task: Any task from 0 to N − 1. The device's own task uses its minibatch; other tasks
                 use all samples.
             model: The model at which the gradients are computed (default: x_t).
             weights: A factor for each of the d gradients, shape (d,).
@@ -128,9 +139,14 @@ class View:
 class Attack(Protocol):
     """A configured attack: a frozen dataclass whose fields are its parameters.
 
-    An omniscient attack sets `uses_honest_vectors = True`. An attack that only scales the device's
-    own honest vector may expose the factor as `own_factor`, which avoids building a `View`. An
-    attack that needs gradients or data sets `uses_gradients = True`; scripts provide neither.
+    These members are optional:
+
+    - `uses_honest_vectors = True`: the attack is omniscient, and reads `view.honest_vectors`.
+    - `uses_gradients = True`: the attack computes gradients or reads data. It then cannot run on
+      devices that train with their own script (`problem.kind = "external"`), because comlad has no
+      access to their data or loss.
+    - `own_factor`: a number, if the attack only multiplies `view.honest` by it. The caller can then
+      skip building a `View`.
     """
 
     def __call__(self, view: View) -> Vector | Payload | None:
@@ -154,7 +170,14 @@ class ReportsNoEffect(Protocol):
     """An attack that warns the user if its parameters make it ineffective."""
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        """The ineffective parameter and a better value; None if the attack has an effect."""
+        """Return a warning if the parameters make the attack ineffective, otherwise None.
+
+        The warning names the parameter at fault, and should suggest a better value.
+
+        Args:
+            devices: N, the number of devices in the run.
+            rounds: The number of rounds in the run.
+        """
 
 
 @runtime_checkable
@@ -162,7 +185,10 @@ class StatefulAttack(Protocol):
     """An attack with state between rounds."""
 
     def next_state(self, view: View) -> StateVectors:
-        """The `view.state` of the next round; also called while the device is honest."""
+        """Return the state that this device will see as `view.state` in the next round.
+
+        This method is also called in the rounds in which the schedule keeps the device honest.
+        """
 
 
 @runtime_checkable
@@ -170,18 +196,19 @@ class PoisonsData(Protocol):
     """Data poisoning: honest computation on modified data."""
 
     def poisoned(self, objective: Objective) -> Objective:
-        """The objective on the modified data."""
+        """Return a version of the objective that uses the modified data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule(Validated):
-    """The table [attack] schedule. A device attacks only if all conditions hold.
+    """The rounds in which Byzantine devices attack. A device attacks only if all conditions hold.
 
     Args:
         first: The first round with an attack.
         last: The last round with an attack (default: no limit).
         rounds: The only rounds with an attack (default: all).
-        turns: Device i attacks only in the rounds t with t ≡ i (mod `turns`).
+        turns: The period with which the devices take turns: device i attacks only in the rounds t
+            with t ≡ i (mod `turns`).
         probability: The probability that a device attacks in a round.
     """
 
@@ -213,10 +240,12 @@ class Schedule(Validated):
 
     def is_empty(self, rounds: int) -> bool:
         """Return True if the schedule includes none of the first `rounds` rounds."""
-        candidates = self.rounds or (self.first,)
-        return not any(round < rounds and self._includes(round) for round in candidates)
+        # Without a list of rounds, the schedule is empty exactly if it misses its first round.
+        candidate_rounds = self.rounds or (self.first,)
+        return not any(round < rounds and self._includes(round) for round in candidate_rounds)
 
     def _includes(self, round: int) -> bool:
+        """Return True if a round satisfies `first`, `last` and `rounds`."""
         is_listed = self.rounds is None or round in self.rounds
         has_ended = self.last is not None and round > self.last
         return is_listed and round >= self.first and not has_ended

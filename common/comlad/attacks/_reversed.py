@@ -1,4 +1,10 @@
-"""Attacks that send a negative multiple of an honest vector or of the honest mean."""
+"""Attacks that send a negative multiple of an honest vector or of the honest mean.
+
+There are n devices, f of which are Byzantine. `view.honest` is the vector that a Byzantine device
+would send if it were honest. LAD is the method of Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv
+2603.28780), and Byz-DM21 is that of Li, Liu and Yi (arXiv 2603.15144). ByzFL is a library of robust
+aggregators and attacks that we compare with.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -9,8 +15,8 @@ from comlad.aggregation import NormThresholding
 from comlad.attacks._protocol import Gain, Vector, View
 from comlad.config import FiniteFloat, MomentumFactor, NonNegativeInt, Validated, require
 
-# Keeps the attack's norm below an honest norm even after rounding to float32.
-_MARGIN = 1 - 1e-6
+# This factor keeps the attack's norm below an honest norm, even after rounding to float32.
+_NORM_SAFETY_FACTOR = 1 - 1e-6
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +163,9 @@ class NormHiding(Validated):
         n = view.participants or view.device_count
         f = n - honest_count if self.f is None else self.f
         kept_count = n - NormThresholding(self.beta).removed_count(n, f)
+        # Counted from 0, this is the rank of the smallest honest norm that the aggregator may drop.
         rank = min(max(kept_count - f, 0), honest_count - 1)
-        target_norm = _MARGIN * sorted_norms[rank]
+        target_norm = _NORM_SAFETY_FACTOR * sorted_norms[rank]
 
         mean = view.honest_vectors.mean
         mean_norm = np.sqrt(mean @ mean)
