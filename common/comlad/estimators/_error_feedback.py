@@ -1,4 +1,9 @@
-"""Error feedback: EF21 and its variants with momentum, and the classic EF14."""
+"""Error feedback: EF21 and its variants with momentum, and the classic EF14.
+
+A biased compressor C, such as top-k, drops part of each vector. Error feedback remembers the
+dropped part and sends it later. In the formulas, device i computes the gradient s at the model x_t,
+and g_i is the server's estimate of that device's vector.
+"""
 
 from dataclasses import dataclass
 from typing import ClassVar, Literal, Self
@@ -17,16 +22,17 @@ from comlad.estimators._protocol import (
     Vector,
 )
 
-_FIRST_MOMENTUM = "momentum"  # v_i
-_SECOND_MOMENTUM = "second_momentum"  # u_i
-_ERROR = "error"  # e_i
+# The names of the vectors in a device's state.
+_FIRST_MOMENTUM = "momentum"  # v_i, a moving average of the gradients
+_SECOND_MOMENTUM = "second_momentum"  # u_i, a moving average of v_i
+_ERROR = "error"  # e_i, the part of the last update that compression dropped
 
 
 class ErrorFeedbackEstimator(ReplicatedEstimator):
     """EF21's error feedback (Richtárik, Sokolov and Fatkhullin, NeurIPS 2021, arXiv 2106.05203).
 
-    c_i = C(target − g_i), and g_i ← g_i + c_i at device and server. The methods differ in
-    their target.
+    Device i sends c_i = C(target − g_i). Device and server then both update g_i ← g_i + c_i, so g_i
+    tracks the target. Subclasses differ only in the target, which `update` computes.
     """
 
     __slots__ = ()
@@ -51,15 +57,20 @@ class ErrorFeedbackMomentum(ErrorFeedbackEstimator, Validated):
     eta: Fraction = 0.1
     start: Start = "cold"
 
-    def _average(self, new: Vector, state: StateVectors, name: str, elapsed: int) -> Vector:
-        """The named momentum after adding a new vector."""
+    def _updated_momentum(
+        self, new: Vector, state: StateVectors, name: str, elapsed: int
+    ) -> Vector:
+        """Mix a new vector into the momentum that `state` holds under `name`, and return it.
+
+        `elapsed` is the number of rounds since the momentum was last updated.
+        """
         if self.start == "warm" and name not in state:
             return new
         eta = self._eta_after(elapsed)
         return (1 - eta) * state.get(name, 0.0) + eta * new
 
     def _eta_after(self, elapsed: int) -> float:
-        """The weight of a new vector that stands for several rounds."""
+        """Return the weight of a new vector after `elapsed` rounds: 1 − (1 − η)^elapsed."""
         if elapsed == 1:
             return self.eta  # the general formula would add a rounding error
         return 1 - (1 - self.eta) ** elapsed
@@ -103,7 +114,7 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
     _recovered = (ESTIMATE, _FIRST_MOMENTUM)
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
+        v = self._updated_momentum(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
         return v, {**state, _FIRST_MOMENTUM: v}
 
 
@@ -130,8 +141,8 @@ class ByzDm21(ErrorFeedbackMomentum):
     _recovered = (ESTIMATE, _FIRST_MOMENTUM, _SECOND_MOMENTUM)
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
-        u = self._average(v, state, _SECOND_MOMENTUM, local.elapsed)
+        v = self._updated_momentum(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
+        u = self._updated_momentum(v, state, _SECOND_MOMENTUM, local.elapsed)
         return u, {**state, _FIRST_MOMENTUM: v, _SECOND_MOMENTUM: u}
 
 
@@ -155,11 +166,11 @@ class ByzVrDm21(ByzDm21):
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
         if local.at_last_model is None:
-            v = self._average(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
+            v = self._updated_momentum(local.gradient, state, _FIRST_MOMENTUM, local.elapsed)
         else:
             eta = self._eta_after(local.elapsed)
             v = local.gradient + (1 - eta) * (state[_FIRST_MOMENTUM] - local.at_last_model)
-        u = self._average(v, state, _SECOND_MOMENTUM, local.elapsed)
+        u = self._updated_momentum(v, state, _SECOND_MOMENTUM, local.elapsed)
         return u, {**state, _FIRST_MOMENTUM: v, _SECOND_MOMENTUM: u, LAST_MODEL: local.model}
 
 

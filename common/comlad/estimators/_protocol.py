@@ -1,4 +1,10 @@
-"""The base classes of gradient estimators, and their inputs."""
+"""The base classes of gradient estimators, and their inputs.
+
+An estimator determines which vector a device passes to the compressor C, and which vector the
+server derives from the message and passes to the aggregator. x_t is the model in round t, with Q
+parameters. In shapes, "width" is the length of a coded gradient: Q, or 2Q for a complex-valued
+code. In a *full round*, devices use all their samples instead of a minibatch.
+"""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -9,16 +15,16 @@ from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
 
-# Has the type of the problem's gradients, float64 or float32.
+# A vector with the dtype of the problem's gradients, float64 or float32.
 Vector = NDArray[Any]
 
-# An estimator's state for one device, at the device or at the server: vectors by name.
+# The state that the device or the server keeps for one device. It maps names to vectors.
 StateVectors = Mapping[str, Vector]
-# The name, in a device's state, of the model at which its last accepted reply was computed.
+# The key in a device's state for the model at which its last accepted reply was computed.
 LAST_MODEL = "model"
-# The name of g_i, the server's estimate of a device's gradient.
+# The key for g_i, the server's estimate of the gradient of device i.
 ESTIMATE = "estimate"
-# "cold" starts the state at zero, and "warm" at a first vector that is sent uncompressed.
+# With "cold", the state vectors start at zero. With "warm", they start at the first gradient.
 Start = Literal["cold", "warm"]
 
 
@@ -40,10 +46,12 @@ class CompressionBounds:
         compressor: The compressor's kind, for error messages.
         known: True if the compressor declares error bounds. Otherwise none are required.
         biased: True if the compressor is known to be biased.
-        delta: δ of an unbiased compressor, E‖C(v) − v‖² ≤ δ‖v‖²; None if there is none.
-        alpha: α of a contractive compressor, E‖C(v) − v‖² ≤ (1 − α)‖v‖²; None otherwise.
-        batch_fraction: b/m, the fraction of its samples that a device uses in a round; None if
-            the server does not know it.
+        delta: The variance bound δ of an unbiased compressor, with E‖C(v) − v‖² ≤ δ‖v‖² for all v;
+            None if there is no such bound.
+        alpha: The contraction factor α, with E‖C(v) − v‖² ≤ (1 − α)‖v‖² for all v; None if the
+            compressor is not contractive.
+        batch_fraction: b/m, where a minibatch has b of a device's m samples; None if the server
+            does not know m.
         same_coordinates: True if all devices send the same coordinates in a round.
     """
 
@@ -56,7 +64,10 @@ class CompressionBounds:
     same_coordinates: bool = True
 
     def require_unbiased(self, advice: str) -> None:
-        """Raise ConfigError if the compressor is known to be biased."""
+        """Raise ConfigError if the compressor is known to be biased.
+
+        `advice` completes the message, which starts with "COMPRESSOR is biased, ".
+        """
         if self.biased:
             raise compressor_conflict(f"{self.compressor} is biased, {advice}")
 
@@ -71,7 +82,13 @@ class CompressionBounds:
             )
 
     def require_delta(self, method: str) -> float:
-        """δ, or 0 if the compressor declares no bounds; raises ConfigError if it has no δ."""
+        """Return the variance bound δ, or 0 if the compressor declares no bounds at all.
+
+        `method` is the name of the estimator, for error messages.
+
+        Raises:
+            ConfigError: The compressor is biased, or it declares bounds but has no δ.
+        """
         advice = "use an unbiased compressor, such as random-sparsification"
         self.require_unbiased(f"and {method} would accumulate the bias; {advice}")
         if self.known and self.delta is None:
@@ -80,7 +97,11 @@ class CompressionBounds:
         return 0.0 if self.delta is None else self.delta
 
     def require_fraction(self) -> float:
-        """b/m, which determines the default `probability`; raises ConfigError if it is unknown."""
+        """Return `batch_fraction`, from which an estimator derives its default `probability`.
+
+        Raises:
+            ConfigError: The server does not know the fraction.
+        """
         if self.batch_fraction is None:
             reason = "depends on the devices' sample counts, which the server does not know"
             message = f"set [estimator] probability: its default {reason}"
@@ -96,8 +117,9 @@ class LocalGradient:
         model: x_t as the device received it, shape (Q,).
         gradient: s, the result of the local update, shape (width,). It is the coded gradient at
             x_t unless devices take local steps.
-        at_last_model: s', the coded gradient of the same samples at `LAST_MODEL`. None if
-            the estimator does not use it, in a full round, or without such a model.
+        at_last_model: s', the coded gradient of the same samples at the model `LAST_MODEL` in the
+            device's state. It is None if the estimator does not use it, if this is a full round,
+            or if the state has no such model yet.
         full_round: True if devices use all their samples in this round.
         elapsed: In an asynchronous run, the number of rounds since the device's last accepted
             reply; otherwise 1. A momentum must decay once for each of these rounds.
@@ -130,8 +152,8 @@ class ServerContext:
 class Estimator:
     """The base class of gradient estimators: frozen dataclasses whose fields are their parameters.
 
-    State is passed in and returned; its arrays are never changed. Device and server both
-    start with an empty state. One round of one device:
+    Each method receives a state and returns the new state, without modifying any of its arrays.
+    Device and server both start with an empty state. In a round, they call the methods like this:
 
         target, state = estimator.update(local, state)        # device
         residual, state = estimator.residual(target, state)   # device, which compresses it
@@ -149,9 +171,10 @@ class Estimator:
     state_size: ClassVar[StateSize] = StateSize()
     # The names of the state vectors that are bit-identical on the device and the server.
     replicated: ClassVar[tuple[str, ...]] = ()
-    # Devices also compute their gradient at `LAST_MODEL`.
+    # If true, devices also compute their gradient at `LAST_MODEL`.
     uses_last_model: ClassVar[bool] = False
-    # `reconstruct` uses the previous aggregate, so a device that misses a step drops its state.
+    # If true, `reconstruct` uses the previous aggregate. The state of a device that has missed a
+    # step is then useless, and is dropped.
     uses_previous: ClassVar[bool] = False
 
     @property
@@ -177,19 +200,27 @@ class Estimator:
         return False
 
     def start_model(self, model: Vector, state: StateVectors) -> Vector:
-        """The model from which a device's local optimizer starts; a new array of shape (Q,)."""
+        """Return the model at which a device's local steps start, in a new array of shape (Q,)."""
         return model.copy()
 
     def update(self, local: LocalGradient, state: StateVectors) -> tuple[Vector, StateVectors]:
-        """The vector that the server should obtain, shape (width,), and the device's state."""
+        """Compute the *target*: the vector that the server should obtain from this device.
+
+        Returns:
+            The target, shape (width,), and the device's new state.
+        """
         return local.gradient, state
 
     def residual(self, target: Vector, state: StateVectors) -> tuple[Vector, StateVectors]:
-        """The vector to compress, shape (width,), and the device's state."""
+        """Compute the *residual*: the vector that the device compresses to convey its target.
+
+        Returns:
+            The residual, shape (width,), and the device's new state.
+        """
         return target, state
 
     def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
-        """The device's state after sending.
+        """Return the device's new state, now that its message has been compressed.
 
         Args:
             residual: The vector that was compressed, or `decoded` if an attack chose the message.
@@ -201,14 +232,25 @@ class Estimator:
     def reconstruct(
         self, decoded: Vector, state: StateVectors, context: ServerContext
     ) -> tuple[Vector, StateVectors]:
-        """The server's estimate of the device's gradient, shape (width,), and its new state.
+        """Compute the server's estimate of a device's gradient from the device's message.
 
-        `decoded` is overwritten afterwards, so a state must copy it.
+        Args:
+            decoded: The decoded message, shape (width,). The caller overwrites this array later, so
+                the new state must not keep a reference to it.
+            state: The server's state for this device.
+            context: The inputs that are the same for all devices in this round.
+
+        Returns:
+            The estimate, shape (width,), and the server's new state for the device.
         """
         return decoded, state
 
     def recover(self, server_state: StateVectors, model: Vector) -> StateVectors:
-        """Rebuild a device's lost state from the server's state for it, and x_t as it was received.
+        """Rebuild the state of a device that has lost it, for example in a restart.
+
+        Args:
+            server_state: The state that the server keeps for the device.
+            model: The current model x_t, as the device received it.
 
         Raises:
             KeyError: A vector is missing from the server's state.
@@ -217,13 +259,16 @@ class Estimator:
 
 
 class ReplicatedEstimator(Estimator):
-    """Device and server both keep an estimate g_i, and both add each decoded message to it."""
+    """A base class for estimators in which device and server keep the same estimate g_i.
+
+    Both sides add each decoded message to g_i, so their copies stay bit-identical.
+    """
 
     __slots__ = ()
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=1)
     replicated: ClassVar[tuple[str, ...]] = (ESTIMATE,)
-    # The vectors of a device's state that restart from the server's g_i if they are lost.
+    # If a device loses its state, each of these vectors restarts from the server's copy of g_i.
     _recovered: ClassVar[tuple[str, ...]] = (ESTIMATE,)
 
     def commit(self, residual: Vector, decoded: Vector, state: StateVectors) -> StateVectors:
@@ -266,9 +311,12 @@ def compressor_conflict(message: str) -> ConfigError:
 
 
 def fingerprint(state: StateVectors, names: Sequence[str]) -> int | None:
-    """The CRC-32 of the named vectors of a state; 0 without names, None if one is missing.
+    """Compute the CRC-32 checksum of the named vectors in a state.
 
-    A device compares it with the server's to detect that their replicated states differ.
+    A device compares its checksum with the server's to detect that their replicated states differ.
+
+    Returns:
+        The checksum, which is 0 if `names` is empty. None if the state lacks one of the vectors.
     """
     checksum = 0
     for name in names:

@@ -1,4 +1,9 @@
-"""Estimators for unbiased compressors: the plain gradient, momentum, and variance reduction."""
+"""Estimators for unbiased compressors: the plain gradient, momentum, and variance reduction.
+
+In the formulas, C is the compressor, and s is the gradient that device i computes. The variance
+bound δ of an unbiased compressor satisfies E‖C(v) − v‖² ≤ δ‖v‖². LAD, and its compressed version
+Com-LAD, are the methods of Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv 2603.28780).
+"""
 
 from dataclasses import dataclass, replace
 from typing import ClassVar, Self
@@ -21,10 +26,12 @@ from comlad.estimators._protocol import (
     compressor_conflict,
 )
 
-_MOMENTUM = "momentum"  # m_i
-_SHIFT = "shift"  # h_i of DIANA
-_GRADIENT = "gradient"  # h_i of Byz-DASHA-PAGE
-_TARGET = "target"  # the target of its last message: h_i, unless an attack replaced it
+# The names of the vectors in a state.
+_MOMENTUM = "momentum"  # the momentum m_i of `WorkerMomentum` and `RoSdhb`
+_SHIFT = "shift"  # the shift h_i of `Diana`
+_GRADIENT = "gradient"  # the gradient estimate h_i of `ByzDashaPage`
+# The target of the last message of `ByzDashaPage`. It equals h_i, unless an attack replaced it.
+_TARGET = "target"
 _NEEDS_ERROR_FEEDBACK = (
     'so it needs error feedback; set [estimator] kind = "ef21", or accept the bias with '
     "[estimator] biased = true"
@@ -86,7 +93,7 @@ class WorkerMomentum(Estimator, Validated):
             momentum = local.gradient
         else:
             beta = self.momentum**local.elapsed
-            momentum = _average(beta, state.get(_MOMENTUM, 0.0), local.gradient)
+            momentum = _moving_average(beta, state.get(_MOMENTUM, 0.0), local.gradient)
         return momentum, {_MOMENTUM: momentum}
 
 
@@ -120,7 +127,7 @@ class RoSdhb(Estimator, Validated):
     def reconstruct(
         self, decoded: Vector, state: StateVectors, context: ServerContext
     ) -> tuple[Vector, StateVectors]:
-        momentum = _average(self.momentum, state.get(_MOMENTUM, 0.0), decoded)
+        momentum = _moving_average(self.momentum, state.get(_MOMENTUM, 0.0), decoded)
         return momentum, {_MOMENTUM: momentum}
 
 
@@ -210,6 +217,7 @@ class ByzVrMarina(Estimator, Validated):
         elif local.at_last_model is not None:
             target = local.gradient - local.at_last_model
         else:
+            # The device has no previous model, because it missed the last step.
             target = np.zeros_like(local.gradient)
         return target, {LAST_MODEL: local.model}
 
@@ -275,8 +283,8 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
         return residual, {**state, _TARGET: target}
 
 
-def _average(beta: float, momentum: Vector | float, new: Vector) -> Vector:
-    """β m + (1 − β) v, in one new array."""
+def _moving_average(beta: float, momentum: Vector | float, new: Vector) -> Vector:
+    """Return β · momentum + (1 − β) · new, allocating only one array."""
     average = new - momentum
     average *= 1 - beta
     average += momentum
