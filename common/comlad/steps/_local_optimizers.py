@@ -1,4 +1,8 @@
-"""The optimizers of a device's local steps, which update flat vectors in place."""
+"""The optimizers with which a device takes local steps between two rounds.
+
+They update flat vectors of Q parameters in place. Their *moments* are the vectors that they keep
+from step to step, such as Adam's two moving averages. The caller stores the moments.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -24,7 +28,7 @@ from comlad.steps._protocol import Vector, blocks
 
 @dataclass(frozen=True, slots=True)
 class Optimizer(Validated, ABC):
-    """A local optimizer, configured by the table [local] optimizer.
+    """A local optimizer, which the setting `local.optimizer` configures.
 
     Args:
         learning_rate: γ, the learning rate. The loss is the mean over a minibatch.
@@ -40,12 +44,16 @@ class Optimizer(Validated, ABC):
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
-        """Read the table [local] optimizer, whose `kind` is "adamw" by default."""
+        """Build an optimizer from the table `local.optimizer`, whose `kind` defaults to "adamw".
+
+        Raises:
+            ConfigError: The kind or a parameter is unknown, or a value is invalid.
+        """
         parameters = dict(table)
         kind = str(parameters.pop("kind", "adamw"))
         if kind not in _KINDS:
             raise unknown("kind", kind, _KINDS)
-        return read_fields(_KINDS[kind], parameters, ["kind"])
+        return read_fields(_KINDS[kind], parameters, also=["kind"])
 
     def to_table(self) -> dict[str, Any]:
         """The table that `from_table` reads."""
@@ -72,7 +80,14 @@ class Optimizer(Validated, ABC):
         self._update(model, gradient, moments, done=done, rate=self.learning_rate * warmup_factor)
 
     def load(self) -> None:
-        """Import the optimizer's library before threads are limited; may raise ConfigError."""
+        """Import the library that the optimizer needs; by default, there is none.
+
+        Call this method before limiting the number of threads, so that the limit covers the
+        library.
+
+        Raises:
+            ConfigError: The library is not installed.
+        """
         return
 
     @property
@@ -115,7 +130,9 @@ class LocalAdamW(Optimizer):
         self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float
     ) -> None:
         import torch
-        from torch.optim.adamw import adamw  # the class would import PyTorch's compiler
+
+        # Use the functional form, because the class `AdamW` would import PyTorch's compiler.
+        from torch.optim.adamw import adamw
 
         first_moment, second_moment = moments
         adamw(
@@ -141,7 +158,8 @@ class LocalSgd(Optimizer):
     """A numpy version of `torch.optim.SGD`, for devices without PyTorch.
 
     Args:
-        momentum: µ, the momentum factor. A step is m ← µ m + g + λ x, followed by x ← x − γ m.
+        momentum: µ, the momentum factor. With the gradient g, a step updates the velocity m and the
+            model x by m ← µ m + g + λ x, followed by x ← x − γ m.
     """
 
     momentum: MomentumFactor = 0.0

@@ -1,4 +1,8 @@
-"""The interface of the server's optimizer step."""
+"""The interface of the server's optimizer step.
+
+In round t, a step computes the next model x_{t+1} from the model x_t and the aggregate g_t of the
+devices' vectors. The model has Q parameters.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol, Self, runtime_checkable
@@ -18,11 +22,19 @@ class Step(Protocol):
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState
     ) -> tuple[Vector, StepState]:
-        """Compute x_{t+1} and the new state from x_t, the aggregate g_t, the round t and the state.
+        """Take one step, without modifying any of the arguments.
 
-        All vectors have shape (Q,) and the model's dtype. The state is empty before the first step.
-        Return new arrays: x_t may still be in transit to devices, and the server keeps x_t and the
-        old state if x_{t+1} is not finite.
+        The results must be new arrays, for two reasons. The server may still be sending x_t to
+        devices, and it keeps x_t and the old state if x_{t+1} is not finite.
+
+        Args:
+            model: x_t, shape (Q,).
+            aggregate: g_t, shape (Q,), with the dtype of the model.
+            round: t, counted from 0.
+            state: The state that the previous step returned; empty before the first step.
+
+        Returns:
+            The model x_{t+1}, with the shape and dtype of x_t, and the new state.
         """
 
 
@@ -31,7 +43,7 @@ class DependsOnRounds(Protocol):
     """A step with a parameter whose default is derived from the number of rounds."""
 
     def resolved(self, rounds: int) -> Self:
-        """A copy of the step with that parameter set for a run of this length."""
+        """Return a copy of the step with that default filled in for a run of `rounds` rounds."""
 
 
 def blocks(dimension: int) -> Iterator[slice]:

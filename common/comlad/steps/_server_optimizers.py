@@ -1,4 +1,9 @@
-"""The server's optimizers, SGD and Adam, and their learning rate schedules."""
+"""The server's optimizers, SGD and Adam, and their learning rate schedules.
+
+In round t, a step computes the next model x_{t+1} from the model x_t and the aggregate g_t, with
+the learning rate γ_t. LAD is the method of Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv
+2603.28780).
+"""
 
 from dataclasses import dataclass, replace
 from math import cos, pi, sqrt
@@ -18,14 +23,16 @@ from comlad.errors import ConfigError
 from comlad.process.memory import recycled
 from comlad.steps._protocol import StepState, Vector, blocks
 
+# The hint in errors about a run that would continue after its cosine schedule has ended.
 ENDED_SCHEDULE = (
     "the learning rate is 0 once a cosine schedule ends; to train a finished run's model for "
     "longer, start a new run with cosine = true, --start-from RUN_DIRECTORY and a different --out"
 )
-_MOMENTUM = "momentum"  # m
-_MEAN = "mean"  # Adam's m
-_SQUARES = "squares"  # Adam's v
-_COUNT = "count"  # Adam's k
+# The names of the arrays in a step's state.
+_MOMENTUM = "momentum"  # SGD's momentum m
+_MEAN = "mean"  # Adam's first moment m
+_SQUARES = "squares"  # Adam's second moment v
+_COUNT = "count"  # the number k of steps that Adam has taken, shape (1,)
 _Milestones = Annotated[tuple[int, ...], lambda x: min(x, default=1) >= 1, "must all be at least 1"]
 
 
@@ -34,12 +41,12 @@ class ScheduledStep(Validated):
     """A step with a learning rate γ_t in round t = 0, 1, …; the schedules can be combined.
 
     Args:
-        learning_rate: γ. The aggregate estimates the gradient of the mean loss, ∇F/N.
+        learning_rate: γ. The aggregate estimates the gradient of the mean loss over all subsets.
         inverse_time: The rate r of inverse-time decay, γ_t = γ / (1 + r · t).
         milestones: Step decay: the rounds at which the learning rate is multiplied by `factor`.
         factor: The multiplier at each milestone.
         cosine: The number of rounds T of cosine decay, γ_t = γ (1 + cos(πt/T)) / 2; true means the
-            whole run. T must be at least `rounds`.
+            whole run. T must be at least the number of rounds in the run.
         warmup: The number of rounds over which γ_t rises linearly from γ / warmup to γ.
     """
 
@@ -56,7 +63,11 @@ class ScheduledStep(Validated):
         require(self.cosine is False or self.cosine >= 1, "cosine", self.cosine, requirement)
 
     def resolved(self, rounds: int) -> Self:
-        """Replace `cosine = true` with `rounds`; raises ConfigError if the schedule ends early."""
+        """Return the step with `cosine = true` replaced by the number of rounds in the run.
+
+        Raises:
+            ConfigError: The cosine schedule ends before the run does.
+        """
         if self.cosine is True:
             return replace(self, cosine=rounds)
 
@@ -66,7 +77,7 @@ class ScheduledStep(Validated):
         return self
 
     def rate(self, round: int) -> float:
-        """γ_t, the learning rate in round t after all schedules."""
+        """Return the learning rate γ_t in round t, after applying all schedules."""
         rate = self.learning_rate / (1 + self.inverse_time * round)
         for milestone in self.milestones:
             if round >= milestone:
@@ -106,7 +117,7 @@ class Sgd(ScheduledStep):
 
     @property
     def is_plain(self) -> bool:
-        """True if the model changes only where the aggregate is not zero."""
+        """True if a step changes only the coordinates in which the aggregate is not zero."""
         return not self.momentum and not self.weight_decay
 
     def __call__(
@@ -117,7 +128,10 @@ class Sgd(ScheduledStep):
         state: StepState,
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
-        """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
+        """Take a step as `Step` describes, optionally writing x_{t+1} into the array `out`.
+
+        `out` may be the same array as `aggregate`.
+        """
         rate = self.rate(round)
         momentum = self.momentum
         new_model = recycled(len(model), model.dtype) if out is None else out
@@ -168,18 +182,23 @@ class Adam(ScheduledStep):
         state: StepState,
         out: Vector | None = None,
     ) -> tuple[Vector, StepState]:
-        """Take a step. If `out` is given, it receives x_{t+1}; it may be the aggregate."""
+        """Take a step as `Step` describes, optionally writing x_{t+1} into the array `out`.
+
+        `out` may be the same array as `aggregate`.
+        """
         rate = self.rate(round)
         zeros = np.broadcast_to(0.0, model.shape)
         last_mean = state.get(_MEAN, zeros)
         last_squares = state.get(_SQUARES, zeros)
-        count = state.get(_COUNT, np.zeros(1)) + 1  # unlike t, k does not count skipped rounds
+        # Count the steps separately, because the round number also counts skipped rounds.
+        count = state.get(_COUNT, np.zeros(1)) + 1
 
-        # γ_t m' / (√v' + ε) = scale · m / (√v + epsilon), which is cheaper per coordinate.
+        # Move the bias corrections into two scalars, which saves work for each coordinate: γ_t m' /
+        # (√v' + ε) = step_size · m / (√v + epsilon).
         k = float(count[0])
         mean_correction = 1 - self.beta1**k
         root_correction = sqrt(1 - self.beta2**k)
-        scale = rate * root_correction / mean_correction
+        step_size = rate * root_correction / mean_correction
         epsilon = self.epsilon * root_correction
 
         mean = recycled(len(model), model.dtype)
@@ -191,7 +210,7 @@ class Adam(ScheduledStep):
             m += (1 - self.beta1) * gradient
             v = np.multiply(self.beta2, last_squares[block], out=squares[block])
             v += (1 - self.beta2) * gradient * gradient
-            step = m / (np.sqrt(v) + epsilon) * scale
+            step = m / (np.sqrt(v) + epsilon) * step_size
             if self.weight_decay:
                 step += rate * self.weight_decay * model[block]
             np.subtract(model[block], step, out=new_model[block])
