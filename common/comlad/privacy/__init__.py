@@ -1,7 +1,8 @@
 """Record-level differential privacy: clipped gradients, Gaussian noise, and the accountant.
 
-Read `_mechanism.py` first: it has the Gaussian mechanism and its exact (ε, δ). `_settings.py` has
-the [privacy] table, and checks that a problem meets the mechanism's assumptions.
+A *record* is one training sample of a device. Read `_mechanism.py` first: it implements the
+Gaussian mechanism and computes its exact (ε, δ) guarantee. `_settings.py` defines the [privacy]
+table of an experiment, and checks that a problem meets the mechanism's assumptions.
 """
 
 from comlad.privacy._mechanism import NoisyGradients, epsilon_of, mu_of, noisy_gradients, with_noise

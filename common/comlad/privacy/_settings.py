@@ -1,6 +1,8 @@
-"""The [privacy] table: its guarantee, and the checks of the problem on which it depends.
+"""The [privacy] table of an experiment, its guarantee, and the checks on which that depends.
 
-A device repeats these checks on the server's Welcome.
+The guarantee is (ε, δ)-differential privacy for each record, over a run of T rounds. A device does
+not rely on the server for the checks: it repeats them on the settings that it receives when it
+joins.
 """
 
 import math
@@ -40,12 +42,13 @@ PRIVATE_ESTIMATORS = (
     "rosdhb",
 )
 
+# Messages that other packages show too.
 SIMULATED = "SIMULATED: the noise is derived from the seed and protects nobody"
 NO_REPORTS = (
     "--report cannot be combined with [privacy] or --ledger, because the reported loss and "
     "accuracy have no noise; remove --report"
 )
-# Ponomareva et al., arXiv 2303.00654, on choosing ε.
+# A larger ε triggers a warning, following the advice of Ponomareva et al., arXiv 2303.00654.
 _WEAK_EPSILON = 10
 _SUMMARY_WIDTH = 88  # in characters
 
@@ -78,33 +81,37 @@ class Privacy:
         return self.mode == "protected"
 
     def resolved(self, default: Mode) -> "Privacy":
-        """The table with `default` as its mode, unless it sets one."""
+        """Return a copy of the settings whose `mode` is `default`, unless a mode is already set."""
         return replace(self, mode=self.mode or default)
 
     def sigma(self, rounds: int) -> float:
-        """σ, the noise multiplier with which this number of rounds spends ε."""
+        """Return the noise multiplier σ with which `rounds` rounds spend exactly the budget ε."""
         return math.sqrt(rounds) / mu_of(self.epsilon, self.delta)
 
     def simulated(self, rounds: int) -> SimulatedMechanism:
-        """The mechanism with seeded noise that spends ε over this number of rounds."""
+        """Return a mechanism with seeded noise that spends the budget ε in `rounds` rounds."""
         return SimulatedMechanism(self.clip, self.sigma(rounds))
 
     def guarantee(self, rounds: int, sent: int = 0) -> dict[str, Any]:
-        """The key `privacy` of summary.json: the guarantee and its limits.
+        """Describe the guarantee and its limits, for the key `privacy` of summary.json.
 
-        `sent` is the largest number of rounds that any device received. Exceeding T raises ε.
+        Args:
+            rounds: T, the number of rounds for which the noise was calibrated.
+            sent: The largest number of rounds that the server has sent to any device. If it exceeds
+                T, the result has the correspondingly larger ε, and the original budget is under
+                "planned".
         """
         sigma = self.sigma(rounds)
-        spent: dict[str, Any] = {"epsilon": self.epsilon, "rounds": rounds}
+        budget: dict[str, Any] = {"epsilon": self.epsilon, "rounds": rounds}
         if sent > rounds:
             mu = sent**0.5 / sigma
             epsilon = np.ceil(1e4 * epsilon_of(mu, self.delta)) / 1e4  # rounded up to 4 decimals
-            spent = {"epsilon": float(epsilon), "rounds": sent, "planned": spent}
+            budget = {"epsilon": float(epsilon), "rounds": sent, "planned": budget}
 
         everybody = "the server, other devices, readers of the model"
         return {
             "mode": self.mode,
-            **spent,
+            **budget,
             "delta": self.delta,
             "unit": "record",
             "neighbours": "one record replaced by an empty one",
@@ -147,7 +154,8 @@ class Privacy:
             )
             raise ConfigError(message, key="problem.kind", code="conflict")
 
-        # A call without subsets lets the objective raise its own errors before the run starts.
+        # Clip the gradients of an empty batch. An objective that cannot clip then raises its own
+        # error now, before the run starts.
         clipping = cast("ClippingObjective", objective)
         model = np.zeros(objective.dimension)
         no_subsets = np.zeros(0, np.intp)
@@ -155,7 +163,10 @@ class Privacy:
         clipping.clipped_gradients(model, no_subsets, clips)
 
     def check_simulated(self) -> None:
-        """Raise ConfigError if the run is protected; for programs that can only simulate noise."""
+        """Raise ConfigError if the mode is "protected".
+
+        Commands that can only simulate the noise call this method.
+        """
         require(
             not self.is_protected,
             "[privacy] mode",
@@ -166,6 +177,7 @@ class Privacy:
         )
 
     def warnings(self) -> list[str]:
+        """Return a warning if ε is too large to be a meaningful guarantee."""
         if self.epsilon <= _WEAK_EPSILON:
             return []
         return [f"[privacy] epsilon = {self.epsilon:g} is a weak guarantee; aim for 10 or less"]
@@ -173,7 +185,7 @@ class Privacy:
     def describe(
         self, rounds: int, dimension: int, devices: int, records: Sequence[int], spent: str = ""
     ) -> list[str]:
-        """The lines to print before a run: the guarantee, and the expected cost of the noise.
+        """Return the lines to print before a run: the guarantee, and the cost of the noise.
 
         Args:
             rounds: T, the number of rounds.
@@ -189,12 +201,13 @@ class Privacy:
             "A record is one row, so a person with several rows has less protection"
         )
 
-        # The norm of the averaged noise in units of the clipping norm, with one record per device.
+        # Compute the expected norm of the noise in the average, in units of the clipping norm. This
+        # first value assumes one record per device; the noise falls in proportion to the records.
         noise = self.sigma(rounds) * math.sqrt(dimension / devices)
         if records:
             mean_inverse_square = sum(count**-2 for count in records) / len(records)
             noise *= math.sqrt(mean_inverse_square)
-            cost = f"{noise:.2f} times the clipping norm: expect {_expected_loss(noise)}"
+            cost = f"{noise:.2f} times the clipping norm: expect {_describe_accuracy_loss(noise)}"
         else:
             cost = f"as large as the clipping norm at {noise:,.0f} records per device; use more"
 
@@ -205,21 +218,30 @@ class Privacy:
 
 
 def _clips_each_record(objective: Objective, kind: str) -> bool:
+    """Return True if the objective can be trusted to clip the gradient of each record separately.
+
+    `kind` is the name of the objective's problem.
+    """
     if not isinstance(objective, ClippingObjective):
         return False
     if kind in PRIVATE_PROBLEMS:
         return True
-    # An inherited method cannot know whether a subclass mixes records, e.g. by scaling.
+    # A custom problem must define `clipped_gradients` itself. An inherited method cannot know
+    # whether the subclass mixes records, for example by scaling them with shared statistics.
     is_inherited = objective.clipped_gradients.__module__.startswith("comlad.")
     if is_inherited:
         return False
+    # A subclass that changes `gradients` must also change `clipped_gradients` to match.
     return not replaces_only(type(objective), "gradients", "clipped_gradients")
 
 
 def check_guarantee(
     epsilon: float, delta: float, keys: tuple[str, str] = ("epsilon", "delta")
 ) -> None:
-    """Raise ConfigError with one of the keys unless ε and δ are in range."""
+    """Raise ConfigError unless ε and δ are in the supported range.
+
+    `keys` holds the names under which the user sets ε and δ, for the error message.
+    """
     epsilon_key, delta_key = keys
     epsilon_range = f"must be above 0 and at most {MAX_EPSILON:g}"
     require(0 < epsilon <= MAX_EPSILON, epsilon_key, epsilon, epsilon_range)
@@ -228,14 +250,14 @@ def check_guarantee(
 
 
 def check_delta(delta: float, records: Sequence[int], key: str = "[privacy] delta") -> None:
-    """Raise ConfigError unless δ < 1/m for devices with these numbers of records."""
+    """Raise ConfigError unless δ < 1/m, where m is the largest of the devices' record counts."""
     max_records = max(records, default=1)
     requirement = f"must be below 1/{max_records} for {max_records} records"
     hint = "a larger delta would allow publishing a whole record"
     require(delta < 1 / max_records, key, delta, requirement, hint=hint)
 
 
-def _expected_loss(noise: float) -> str:
+def _describe_accuracy_loss(noise: float) -> str:
     """Describe the loss of accuracy for a noise norm in units of the clipping norm."""
     if noise > 1:
         return "a large loss or no useful model; try fewer rounds, more records or a smaller model"
