@@ -132,10 +132,11 @@ class RoundWait:
         return self._is_paused
 
     def changed(self, now: float) -> None:
-        """Bring `wakeup` forward after an event, if that event may let the round close."""
+        """Bring `wakeup` forward after an event, if it may close the round or end a pause."""
         few_are_awaited = len(self.awaited) <= self.slowest and self._delayed_since is None
         has_grace = self._devices.grace_factor is not None
-        if not self.awaited or few_are_awaited or has_grace or now >= self._budget_end:
+        may_close = not self.awaited or few_are_awaited or has_grace or now >= self._budget_end
+        if may_close or self._is_paused:
             self.wakeup = now
         elif now >= self._deadline:
             self.wakeup = min(self.wakeup, now + _RECHECK_S)
