@@ -161,12 +161,19 @@ class DelayAccount:
         longest_s = max(self._delay_by_device[device] for device in devices)
         return Delayed(sorted(devices), longest_s, self._others_s)
 
-    def state(self) -> dict[str, float]:
-        return {"others_s": self._others_s, "delay_s": self._delay_s}
+    def state(self) -> dict[str, Any]:
+        return {
+            "others_s": self._others_s,
+            "delay_s": self._delay_s,
+            "delay_by_device": list(self._delay_by_device.items()),
+            "reported_s": list(self._reported_s.items()),
+        }
 
-    def restore(self, state: Mapping[str, float]) -> None:
+    def restore(self, state: Mapping[str, Any]) -> None:
         self._others_s = state["others_s"]
         self._delay_s = state["delay_s"]
+        self._delay_by_device.update(state["delay_by_device"])
+        self._reported_s = dict(state["reported_s"])
 
 
 class Stragglers:
