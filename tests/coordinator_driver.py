@@ -18,6 +18,9 @@ DAY_S = 86_400.0
 # The number of bytes that may count as progress in an exchange.
 MAX_BYTES = 3_200_000
 
+# An aggregator that needs three replies, even if f is 0.
+TRIM_ONE = {"kind": "trimmed-mean", "trim": 1}
+
 _WEIGHTED_PROBLEM = {
     "kind": "softmax-regression",
     "data": "devices",
@@ -33,7 +36,7 @@ class Driver:
 
     Args:
         count: N.
-        aggregator: The kind of aggregator.
+        aggregator: The [aggregator] table, or only its kind.
         is_weighted: Weigh updates by the sample counts that devices claim.
         connected: The devices that join at time 0, each in its own process (default: all).
         was_absent: As for `Coordinator`.
@@ -49,7 +52,7 @@ class Driver:
         self,
         count: int = 5,
         *,
-        aggregator: str = "median",
+        aggregator: str | Mapping[str, Any] = "median",
         is_weighted: bool = False,
         connected: Collection[int] | None = None,
         was_absent: Set[int] | None = None,
@@ -58,7 +61,7 @@ class Driver:
         tables: dict[str, Any] = {"problem": _WEIGHTED_PROBLEM} if is_weighted else {}
         prepared = small(
             devices={"count": count, **devices},
-            aggregator={"kind": aggregator},
+            aggregator={"kind": aggregator} if isinstance(aggregator, str) else aggregator,
             coding=None,
             attack=None,
             **tables,

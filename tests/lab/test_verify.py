@@ -11,6 +11,7 @@ from parity import run_simulated
 from samples import fresh_rng, small
 
 from comlad.audit import Rollback, Verdict, Verifier
+from comlad.audit._rollback import RecomputedReply
 from comlad.errors import ComladError
 from comlad.experiment import prepare, read_experiment
 from comlad.rounds import DeviceState, device_messages
@@ -173,7 +174,7 @@ def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) 
     tables = marked(4, 11)
     tables["audit"]["keep_replies"] = keeps
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Rollback, "recompute", lambda *_: [(11, 11, True)])
+        patch.setattr(Rollback, "recompute", lambda *_: [RecomputedReply(11, 11, True)])
         run_simulated(prepare(read_experiment(tables)), tmp_path)
 
     with pytest.raises(VerificationError, match="round 12: the rollback differs"):

@@ -326,7 +326,7 @@ class TestTooFewReplies:
         assert driver.proceeds_at() == 120
 
     @pytest.mark.parametrize(
-        ("activity", "stops_at"), [({"rate": 1000}, 125), ({"computes": True}, 175)]
+        ("activity", "stops_at"), [({"rate": 1000}, 125), ({"computes": True}, 150)]
     )
     def test_use_up_no_repeats_while_a_missing_device_is_active(
         self, activity: dict[str, Any], stops_at: float

@@ -5,7 +5,7 @@ import math
 from typing import Any
 
 import pytest
-from coordinator_driver import Driver
+from coordinator_driver import TRIM_ONE, Driver
 
 from comlad.coordinator import DeviceStatus, Tally, events
 
@@ -54,7 +54,7 @@ class TestParticipants:
     def test_must_be_enough_to_open_a_round(
         self, keys: dict[str, Any], connected: int, event: events.Event | None, opens: bool
     ) -> None:
-        driver = Driver(tolerate=1, aggregator="trimmed-mean", **keys)
+        driver = Driver(tolerate=1, aggregator=TRIM_ONE, **keys)
         driver.play([1] * 5)
         driver.leave(*range(connected, 5))
         if event is not None:
@@ -310,7 +310,7 @@ def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[
                 state = json.loads(json.dumps(driver.coordinator.state()))
                 driver.coordinator = Driver(7, tolerate=2, **keys).coordinator
                 driver.coordinator.restore(state)
-        return [*outcomes, driver.coordinator.delays()]
+        return [*outcomes, driver.log, driver.coordinator.delays()]
 
     assert run(restarts=True) == run(restarts=False)
 

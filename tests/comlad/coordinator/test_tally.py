@@ -5,7 +5,7 @@ from itertools import product
 from typing import Any
 
 import pytest
-from coordinator_driver import Driver
+from coordinator_driver import TRIM_ONE, Driver
 from samples import small
 
 from comlad.coordinator import Tally, TallyPolicy, TooFew, events
@@ -14,7 +14,7 @@ from comlad.errors import ErrorCode, RoundError
 
 def five(**devices: Any) -> Driver:
     """Five devices with f = 1, and a trimmed mean that needs three replies."""
-    return Driver(5, aggregator="trimmed-mean", tolerate=1, **devices)
+    return Driver(5, aggregator=TRIM_ONE, tolerate=1, **devices)
 
 
 def ten(**devices: Any) -> Driver:
@@ -110,8 +110,8 @@ class TestShortfall:
 
         assert error is not None
         assert error.code == "too-few-replies"
-        assert "round 0: 2 of 7 devices replied, but f = 3 requires 7 for a majority" in str(error)
-        assert 'missing = "fault"' in str(error)
+        assert "round 0: 2 of 7 devices replied, but f = 3 requires 7 for an honest" in str(error)
+        assert "the missing devices (2, 3, 4, 5, 6)" in str(error)
 
     def test_includes_the_counts_and_the_aggregators_reason(self) -> None:
         reason = str(shortfall(replied(five(), 2, 3)))
@@ -120,7 +120,7 @@ class TestShortfall:
         assert str(small().experiment.aggregator.shortfall(2, 0)) in reason
 
     def test_says_if_no_device_replied(self) -> None:
-        assert str(shortfall(replied(five(), 0))).endswith("round 0: no device replied")
+        assert "round 0: no device replied;" in str(shortfall(replied(five(), 0)))
 
     def test_includes_the_first_rejection_but_no_exclusion(self) -> None:
         driver = five()
@@ -217,7 +217,7 @@ class TestCachedUpdates:
         reason = str(shortfall(driver))
 
         assert "only 4 of 7 devices have a cached update" in reason
-        assert 'missing = "fault"' in reason
+        assert "per_round" not in reason
 
     def test_are_not_awaited_from_devices_that_were_not_drawn(self) -> None:
         driver = self.opened(cached=[], per_round=3, deadline_s=5.0, grace=1.0)
@@ -296,13 +296,13 @@ class TestWeights:
         assert f_and_weights(replied(weighted(), 3)) == (30, [30, 25, 20])
 
     def test_of_a_missing_device_lower_f_on_request(self) -> None:
-        assert f_and_weights(replied(weighted(missing="fault"), 3)) == (0, [30, 25, 20])
+        assert f_and_weights(replied(weighted(missing="fault"), 3)) == (5, [30, 25, 20])
 
-    def test_leave_no_attacker_after_a_rejection(self) -> None:
-        assert f_and_weights(replied(weighted(), 4, 1)) == (0, [30, 25, 20, 15])
+    def test_of_a_rejected_device_lower_f(self) -> None:
+        assert f_and_weights(replied(weighted(), 4, 1)) == (20, [30, 25, 20, 15])
 
-    @pytest.mark.parametrize(("accepted", "f"), [(4, 0), (5, 30)])
-    def test_leave_no_attacker_while_a_device_is_distrusted(self, accepted: int, f: int) -> None:
+    @pytest.mark.parametrize(("accepted", "f"), [(4, 20), (5, 30)])
+    def test_of_a_distrusted_device_lower_f(self, accepted: int, f: int) -> None:
         driver = weighted(max_staleness=2).open(distrusted=[4])
         driver.reply(*range(accepted))
 

@@ -50,7 +50,7 @@ def test_are_measured_only_on_request() -> None:
 
 
 def test_belong_to_the_devices_with_an_accepted_reply() -> None:
-    prepared = uncompressed(aggregator={"kind": "mean"})
+    prepared = uncompressed("devices.tolerate=0", aggregator={"kind": "mean"})
     payloads: dict[int, Payload] = {
         4: dense_payload(np.full(6, 2.0)),
         1: dense_payload(np.zeros(6)),

@@ -160,7 +160,7 @@ class TestSkips:
         assert skipped(prepared, {})
 
     def test_a_round_with_too_few_replies_for_the_aggregator(self) -> None:
-        prepared = uncompressed()
+        prepared = uncompressed("devices.tolerate=0")
         payloads = {device: all_payloads(prepared)[device] for device in (0, 1)}
 
         assert skipped(prepared, payloads) == prepared.experiment.aggregator.shortfall(2, 0)

@@ -8,6 +8,7 @@ import pytest
 from samples import tables
 
 from comlad.attacks._reversed import SignFlip
+from comlad.coordinator import events
 from comlad.errors import ConfigError
 from comlad.experiment import Prepared, prepare, read_experiment
 from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
@@ -151,6 +152,7 @@ def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
         *(Process(prepared, group, byzantine=False) for group in honest),
         *(Process(prepared, group, byzantine=True) for group in byzantine),
     ]
+    session.coordinator.handle(events.Ready([process.devices for process in processes]))
 
     for away in participation:
         simulated = simulation.run_round()
