@@ -44,6 +44,8 @@ def test_stays_finite_against_every_attack(digits: Prepared, rule: str, share: i
     for compressor, attack in cases[first::6]:
         variant = VARIANTS[compressor, rule, attack]
         experiment = read_experiment(variant.tables)
+        if (rule, attack) == ("bulyan", "crash"):  # the nine honest replies are too few for f = 2
+            experiment = replace(experiment, devices=replace(experiment.devices, missing="fault"))
         experiment = replace(experiment, evaluation=digits.experiment.evaluation)  # with defaults
 
         for state, _ in simulate(replace(digits, experiment=experiment)):

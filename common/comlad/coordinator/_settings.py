@@ -49,7 +49,8 @@ class Devices(Validated):
             multiple of the time that the other devices need (default: no limit). With 1, attackers
             can at most double the duration of a run, but slow honest devices miss most rounds.
         max_skipped: The largest fraction of the rounds that may leave the model unchanged. A run
-            with more skipped rounds ends with an error.
+            with more skipped rounds ends with an error. With `per_round` and `max_staleness`, the
+            first rounds do not count if they add a new device to the cache.
         final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
             final model (default: 600). As in a round, a device is awaited only while it makes
             progress.

@@ -44,6 +44,8 @@ def summarize(
         result["configured_byzantine"] = sorted(experiment.byzantine)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
+    if totals.warm_up:
+        result["skipped"]["warm_up"] = totals.warm_up
     result.update(_device_summary(method, totals))
 
     # With redrawn tasks, the other devices compute on a straggler's data.

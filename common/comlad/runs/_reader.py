@@ -164,7 +164,9 @@ def skipped_too_many(summary: Mapping[str, Any]) -> bool:
     if not skipped or "stopped" in summary:
         return False
     rounds = summary["rounds"]
-    return bool(skipped == rounds or skipped > _max_skipped(summary) * rounds)
+    return bool(
+        skipped == rounds or _skipped_after_warm_up(summary) > _max_skipped(summary) * rounds
+    )
 
 
 def check_steps(summary: Mapping[str, Any]) -> None:
@@ -177,6 +179,7 @@ def check_steps(summary: Mapping[str, Any]) -> None:
         message = f"every round was skipped, so the model is untrained: {cause}"
         raise RoundError(message, code="too-few-replies")
 
+    skipped = _skipped_after_warm_up(summary)
     limit = _max_skipped(summary)
     fix = "fix the cause and start a new run"
     if limit > 0:
@@ -186,6 +189,12 @@ def check_steps(summary: Mapping[str, Any]) -> None:
         f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
     )
     raise RoundError(message, code="too-few-replies")
+
+
+def _skipped_after_warm_up(summary: Mapping[str, Any]) -> int:
+    """The number of skipped rounds, without those that first filled the cache."""
+    skipped = summary["skipped"]
+    return int(skipped["rounds"] - skipped.get("warm_up", 0))
 
 
 def _max_skipped(summary: Mapping[str, Any]) -> float:

@@ -39,6 +39,7 @@ class Totals:
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
         self.skipped = 0  # the number of skipped rounds
         self.last_skipped = ""  # the reason for the last one
+        self.warm_up = 0  # the skipped rounds that filled the cache before the first step
         self.decode_failed = 0
 
         self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
@@ -82,6 +83,8 @@ class Totals:
         if record.skipped is not None:
             self.skipped += 1
             self.last_skipped = record.skipped
+            if self._is_warm_up(record):
+                self.warm_up += 1
         if record.decode_failed:
             self.decode_failed += 1
         self.stopped_early = record.stops_early
@@ -201,6 +204,19 @@ class Totals:
         totals = cls(values["devices"])
         vars(totals).update(values)
         return totals
+
+    def _is_warm_up(self, record: RoundRecord) -> bool:
+        """Return True if a skipped round has added a new device to the cache, before any step.
+
+        There are at most N such rounds, so they cannot hide an outage.
+        """
+        participation = record.participation
+        is_sampled = participation.participants is not None
+        has_stepped = self.skipped < self.rounds
+        if not participation.max_staleness or not is_sampled or has_stepped:
+            return False
+        accepted = participation.accepted(self.devices)
+        return any(self.last_accepted[device] is None for device in accepted)
 
     def _add_audits(self, record: RoundRecord) -> None:
         audit = record.participation.audit

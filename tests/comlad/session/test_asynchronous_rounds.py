@@ -18,7 +18,7 @@ from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import Prepared, experiment_warnings, prepare, read_experiment
 from comlad.process.memory import spool_to, spooled
-from comlad.runs import Participation, RoundRecord, model_sha256
+from comlad.runs import Participation, RoundRecord, model_sha256, skipped_too_many
 from comlad.session import Simulation
 
 ASYNCHRONOUS = "devices.max_staleness=4"
@@ -223,6 +223,27 @@ def test_sampled_rounds_step_once_the_cache_has_an_honest_majority() -> None:
     assert all(each.skipped for each in found[:3])
     assert len(found[-1].staleness) == 9
     assert all(len(each.staleness) >= 7 for each in found if not each.skipped)
+
+
+@pytest.mark.parametrize(
+    ("keys", "rounds", "fails"),
+    [
+        ("per_round=3, max_staleness=30", 8, False),
+        ("per_round=3, max_staleness=30", 2, True),  # the model is untrained
+        ("per_round=3, max_staleness=2", 40, True),  # the cache rarely has a majority
+    ],
+)
+def test_filling_the_cache_does_not_count_toward_max_skipped(
+    keys: str, rounds: int, fails: bool
+) -> None:
+    prepared = experiment(f"devices={{count=9, byzantine=3, {keys}}}", f"rounds={rounds}")
+    simulation = Simulation(prepared)
+    records(simulation)
+
+    summary = simulation.session.summary("inprocess", 0, {})
+
+    assert summary["skipped"]["rounds"] > 0.25 * rounds
+    assert skipped_too_many(summary) == fails
 
 
 @pytest.mark.parametrize("values", [(0, 4), (4, 0), (4, 1)])
