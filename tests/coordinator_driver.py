@@ -3,6 +3,7 @@
 It ticks only when the coordinator asks for it, so every test also checks `next_wakeup`.
 """
 
+import json
 import math
 from collections.abc import Collection, Mapping, Sequence, Set
 from typing import Any, TypeVar
@@ -66,6 +67,7 @@ class Driver:
             attack=None,
             **tables,
         )
+        self._prepared = prepared
         self.coordinator = prepared.coordinator(was_absent=was_absent)
         self.now = 0.0
         self.round = 0  # the open round, or the next one
@@ -86,6 +88,14 @@ class Driver:
     def times(self, kind: type) -> list[float]:
         """The times of all actions of one type so far."""
         return [time for time, action in self.log if isinstance(action, kind)]
+
+    def restart(self) -> None:
+        """Replace the coordinator by a new one that continues from its saved state."""
+        state = json.loads(json.dumps(self.coordinator.state()))
+        connected = list(self.coordinator.connected.values())
+        self.coordinator = self._prepared.coordinator()
+        self.coordinator.handle(events.Ready(connected), self.now)
+        self.coordinator.restore(state)
 
     # The devices.
 

@@ -260,6 +260,15 @@ class TestDisconnectedDevice:
 
         assert driver.proceeds_at() == 40
 
+    def test_is_not_awaited_after_an_empty_reply(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(5)
+        driver.handle(events.Replied([(0,)]))
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 5
+
     def test_is_not_awaited_after_a_dismissal(self) -> None:
         driver = waiting_for_device_0()
         driver.wait(5)

@@ -1,6 +1,5 @@
 """Which processes are sent a round, which replies count in it, and how a run continues."""
 
-import json
 import math
 from typing import Any
 
@@ -307,17 +306,53 @@ def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[
             seconds = [70, 9, 2, 2, 2, 1, 1] if round % 3 else [3] * 7
             outcomes += [driver.play(seconds), driver.cohort.accepted, driver.cohort.sent]
             if restarts:
-                state = json.loads(json.dumps(driver.coordinator.state()))
-                driver.coordinator = Driver(7, tolerate=2, **keys).coordinator
-                driver.coordinator.restore(state)
+                driver.restart()
         return [*outcomes, driver.log, driver.coordinator.delays()]
 
     assert run(restarts=True) == run(restarts=False)
 
 
+def test_a_restored_exchange_keeps_its_progress() -> None:
+    driver = without_device_4(max_staleness=3).open()
+    driver.work(4, 20, rate=2000, computes=True)
+    driver.leave(4)
+    driver.close()
+    before = driver.coordinator.owed[(4,)]
+
+    driver.restart()
+
+    after = driver.coordinator.owed[(4,)]
+    assert after.awaited_until == before.awaited_until == 40
+    assert (after.progress.working_at, after.progress.transferred_at) == (20, 20)
+    for median_s in (0, math.inf):
+        assert after.expires_at(median_s) == before.expires_at(median_s)
+
+
+def test_keeps_the_last_time_for_an_event_without_one() -> None:
+    driver = Driver(tolerate=1, deadline_s=5.0)
+    driver.now = 3
+    driver.open()
+
+    driver.coordinator.handle(events.Tick())
+
+    assert driver.coordinator.next_wakeup() == 8
+
+
+def test_has_a_cohort_only_while_a_round_is_open() -> None:
+    driver = Driver().open()
+    assert driver.coordinator.cohort is driver.cohort
+    assert driver.coordinator.absent() == []
+
+    driver.close()
+
+    assert driver.coordinator.cohort is None
+    assert not driver.coordinator.awaited
+    assert driver.handle(events.Measured({})) == driver.handle(events.Working((9,))) == []
+
+
 def test_a_restored_coordinator_does_not_wait_for_all_devices() -> None:
     driver = Driver(tolerate=1, connected=range(4))
 
-    driver.coordinator.restore(Driver(tolerate=1).coordinator.state())
+    driver.restart()
 
     assert driver.proceeds_at() == 0

@@ -344,6 +344,11 @@ class TestWeights:
 
         assert (shortfall(driver) is None) == is_enough
 
+    def test_must_suffice_for_the_aggregator(self) -> None:
+        driver = replied(weighted([10] * 5, aggregator="krum"), 4)
+
+        assert "Krum" in str(shortfall(driver))
+
     @pytest.mark.parametrize(
         ("accepted", "samples"),
         [(2, SAMPLES), (5, (100, 25, 20, 15, 10)), (5, [2**62] * 5), (4, [2**61] * 5)],
