@@ -150,8 +150,9 @@ class RoundWait:
         if self._devices.deadline_s is not None:
             return  # a fixed deadline would count against a process that had only part of the time
         exchange = self._exchanges.owed.get(process)
-        is_overdue = exchange is not None and exchange.is_overdue
-        if not is_overdue and not self._stragglers.excuses.is_excused(process, now):
+        if exchange is None:  # it has already replied, so it was not sent the round again
+            return
+        if not exchange.is_overdue and not self._stragglers.excuses.is_excused(process, now):
             self.awaited.update(device for device in process if device in self._cohort.expected)
 
     def left(self, process: Process, now: float) -> None:

@@ -83,6 +83,7 @@ class Cohort:
         self._recovered: set[int] = set()
         self._steps: dict[int, int] = {}
         self._pending: dict[int, int] = {}
+        self._accepted_before_suspension: set[int] = set()
 
     def status(self, device: int) -> DeviceStatus:
         for status, devices in self._by_status.items():
@@ -258,9 +259,30 @@ class MutableCohort(Cohort):
 
     def suspend(self, device: int) -> None:
         """Any state but REJECTED and EXCLUDED → SUSPENDED."""
-        if self.status(device) not in (DeviceStatus.REJECTED, DeviceStatus.EXCLUDED):
-            self._remove(device)
-            self._by_status[DeviceStatus.SUSPENDED].add(device)
+        status = self.status(device)
+        if status in (DeviceStatus.REJECTED, DeviceStatus.EXCLUDED):
+            return
+        if status is DeviceStatus.ACCEPTED:
+            self._accepted_before_suspension.add(device)
+        self._remove(device)
+        self._by_status[DeviceStatus.SUSPENDED].add(device)
+
+    def reinstate(self, device: int, *, is_busy: bool) -> None:
+        """SUSPENDED → ACCEPTED if it was accepted before; otherwise BUSY, UNSENT or IDLE.
+
+        A device `is_busy` if its reply to this round is still on its way.
+        """
+        if device not in self._by_status[DeviceStatus.SUSPENDED]:
+            return
+        if device in self._accepted_before_suspension:
+            status = DeviceStatus.ACCEPTED
+        elif is_busy:
+            status = DeviceStatus.BUSY
+        else:  # any reply that it has sent was ignored
+            self._earlier_rounds.pop(device, None)
+            self._arrived.discard(device)
+            status = DeviceStatus.UNSENT if self.is_drawn(device) else DeviceStatus.IDLE
+        self._move({device}, (DeviceStatus.SUSPENDED,), status)
 
     def exclude(self, device: int, reason: str) -> None:
         """Any state → EXCLUDED."""
@@ -277,6 +299,9 @@ class MutableCohort(Cohort):
 
     def note_steps(self, device: int, steps: int) -> None:
         self._steps[device] = steps
+
+    def forget_steps(self, device: int) -> None:
+        self._steps.pop(device, None)
 
     def note_recovered(self, device: int) -> None:
         self._recovered.add(device)

@@ -49,6 +49,7 @@ class Coordinator:
         self._stragglers = Stragglers(policy.devices)
         self._final = FinalWait(policy.devices, self._stragglers.delays)
         self._evictions: set[tuple[int, int]] = set()  # pairs of a device and a round
+        self._returning: set[int] = set()  # reinstated devices that do not take part yet
         self._pending: dict[int, int] = {}  # between rounds: `Cohort.pending`, kept up to date
 
         self._start: StartPolicy | None = StartPolicy(policy.devices, was_absent)
@@ -68,7 +69,7 @@ class Coordinator:
         if now is not None:
             self._now = now
         if isinstance(event, events.Tick):
-            return self._tick()
+            return [*self._admit_returning(), *self._tick()]
 
         actions = self._apply(event)
         if self._wait is None:
@@ -114,7 +115,8 @@ class Coordinator:
 
         cache = CacheView(cached, cache.rejected)
         cohort = MutableCohort(round, devices.count, participants, earlier_rounds, cache)
-        for device in self._roster.suspended:
+        self._returning = {device for device in self._returning if self._owes_reply(device)}
+        for device in self._roster.suspended | self._returning:
             cohort.suspend(device)
         for device, reason in self._roster.exclusions().items():
             cohort.exclude(device, reason)
@@ -347,8 +349,9 @@ class Coordinator:
                 self._roster.revoke(device, reason)
             case events.Suspended(device):
                 self._roster.suspend(device)
+                self._returning.discard(device)
             case events.Reinstated(device):
-                self._roster.reinstate(device)
+                self._reinstate(device)
             case events.Evicted(device, round):
                 self._evictions.add((device, round))
             case events.StalenessChanged(max_staleness):
@@ -481,6 +484,41 @@ class Coordinator:
                 self._wait.joined_late(process, self._now)
         return actions
 
+    def _reinstate(self, device: int) -> None:
+        if device not in self._roster.suspended:
+            return
+        self._roster.reinstate(device)
+        self._returning.add(device)
+        if self._wait is not None:
+            self._wait.wakeup = self._now
+
+    def _admit_returning(self) -> list[Action]:
+        """Add reinstated devices to the open round, and send it to them if necessary."""
+        cohort = self._cohort
+        if not self._returning or cohort is None or self._wait is None:
+            return []
+
+        admitted = []
+        for device in sorted(self._returning):
+            exchange = self._exchanges.latest(device)
+            is_busy = self._owes_reply(device)
+            # A reply to an earlier round must arrive first, or it could be taken for a new one.
+            if is_busy and exchange is not None and exchange.round != cohort.round:
+                continue
+            cohort.reinstate(device, is_busy=is_busy)
+            admitted.append(device)
+        self._returning.difference_update(admitted)
+
+        processes = self._exchanges.processes_of(cohort.expected & set(admitted))
+        actions = self._send(processes)
+        for process in processes:
+            self._wait.joined_late(process, self._now)
+        return actions
+
+    def _owes_reply(self, device: int) -> bool:
+        exchange = self._exchanges.latest(device)
+        return exchange is not None and exchange.is_owed and device in exchange.devices
+
     def _left(self, process: Process) -> None:
         self._final.left(process, self._now)
         self._exchanges.disconnect(process)
@@ -526,7 +564,9 @@ class Coordinator:
             self._release([device for device in process if device not in self._cohort.expected])
 
 
-def _note_in_cohort(cohort: MutableCohort, event: Event) -> Collection[int]:
+def _note_in_cohort(  # noqa: PLR0911  # one case for each event
+    cohort: MutableCohort, event: Event
+) -> Collection[int]:
     """Apply an event to the open round, and return the devices that it no longer awaits."""
     match event:
         case events.Accepted(devices):
@@ -537,6 +577,9 @@ def _note_in_cohort(cohort: MutableCohort, event: Event) -> Collection[int]:
             return cohort.having(DeviceStatus.DECLINED) & set(devices)
         case events.Rejected(device, reason, code):
             cohort.reject(device, reason, code)
+            return [device]
+        case events.Discarded(device):
+            cohort.forget_steps(device)  # a second attempt makes its own claim
             return [device]
         case events.Excluded(device, reason):
             cohort.exclude(device, reason)

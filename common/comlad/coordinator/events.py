@@ -134,6 +134,16 @@ class Rejected:
 
 
 @dataclass(frozen=True, slots=True)
+class Discarded:
+    """A device has sent an update that cannot count, but that an honest device could have sent.
+
+    The device stays missing, which never lowers f. The round no longer waits for it.
+    """
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
 class Shortened:
     """A device claims that its time budget allowed only this number of local steps."""
 
@@ -195,7 +205,10 @@ class Suspended:
 
 @dataclass(frozen=True, slots=True)
 class Reinstated:
-    """A suspended device takes part again from the next round on."""
+    """A suspended device takes part again.
+
+    The next `Tick` adds it to the open round, which may be unable to close without it.
+    """
 
     device: int
 
@@ -252,6 +265,7 @@ Event = (
     | Accepted
     | Retracted
     | Rejected
+    | Discarded
     | Shortened
     | Recovered
     | Claimed

@@ -108,11 +108,18 @@ class Replies:
         return dict(sorted(errors.items()))
 
     def reject(self, device: int, error: MessageError) -> None:
-        """Reject a device's reply. If the device has already replied, record a stray message."""
-        if device in self.cohort.expected:
-            self.coordinator.handle(events.Rejected(device, str(error), error.code))
-        else:
+        """Reject a device's reply, or record a stray message if the error proves no fault.
+
+        An honest device can get the status ABORTED after a crash. It therefore stays missing, which
+        does not lower f.
+        """
+        if device not in self.cohort.expected:
             self.stray.append((device, str(error)))
+        elif error.status == Status.ABORTED:
+            self.stray.append((device, str(error)))
+            self.coordinator.handle(events.Discarded(device))
+        else:
+            self.coordinator.handle(events.Rejected(device, str(error), error.code))
 
     def not_expected(self, device: int) -> MessageError:
         """The error for a device that has already replied, or does not participate."""

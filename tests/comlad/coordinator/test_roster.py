@@ -136,6 +136,37 @@ class TestSuspension:
 
         assert len(driver.cohort.accepted) == 5
 
+    def test_ends_within_a_round_that_was_not_sent_to_the_device(self) -> None:
+        driver = Driver(tolerate=2)
+        driver.handle(events.Suspended(2))
+        driver.open().reply(0, 1, 3, 4)
+
+        driver.handle(events.Reinstated(2))
+
+        assert driver.handle(events.Tick()) == [events.Send([(2,)])]
+        driver.reply(2)
+        assert driver.close() == Tally((0, 1, 2, 3, 4), 2)
+
+    def test_restores_a_reply_that_the_open_round_had_accepted(self) -> None:
+        driver = Driver(tolerate=2).open()
+        driver.reply(0, 1, 2, 3, 4)
+
+        driver.handle(events.Suspended(2))
+        driver.handle(events.Reinstated(2))
+
+        assert driver.handle(events.Tick()) == [events.MayClose()]
+        assert driver.close() == Tally((0, 1, 2, 3, 4), 2)
+
+    def test_awaits_a_reply_that_is_still_on_its_way(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.reply(0, 1, 3, 4)
+
+        driver.handle(events.Suspended(2))
+        driver.handle(events.Reinstated(2))
+
+        assert driver.handle(events.Tick()) == []
+        assert driver.cohort.status(2) is DeviceStatus.BUSY
+
     def test_does_not_hide_a_rejection(self) -> None:
         driver = Driver(tolerate=1).open()
         driver.reject(2)
