@@ -76,7 +76,7 @@ async def run_processes(
         network: Provides a link for each of the device processes (default: the links of the
             experiment's [network] table, or loopback if it has none).
         server_options: Additional options of comlad-server.
-        state: The directory in which devices save their optimizer state (default: not saved).
+        state: The directory in which devices save optimizer or audited state (default: not saved).
         keys: The directory of `comlad keys`; enables mutual TLS.
         strict: End the run if a training script fails, even if enough devices remain.
 
@@ -366,7 +366,8 @@ def _device_commands(
 
     options = _security(keys)
     options += [f"--code={path}" for path in code_directories(experiment)]
-    if experiment.local.optimizer is not None:
+    audits_need_states = prepared.committed_states() is not None
+    if experiment.local.optimizer is not None or audits_need_states:
         options += ["--state", str(state or "none")]
     prepared.check_device_data()
     if prepared.device_source:

@@ -20,7 +20,7 @@ from comlad_deploy.processes import Watch, run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.replay import attackers_have_state, with_recorded_data
-from comlad_server.audit_files import write_audit
+from comlad_server.audit_files import write_audits
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
 from comlad_server.checkpoints import (
     Checkpoint,
@@ -259,9 +259,8 @@ def _publish_round(
     record: RoundRecord, simulation: Simulation, results: Results, watch: Watch
 ) -> None:
     """Write a round and its audit findings to the run's directory, and send its events."""
-    if simulation.auditor is not None:
-        for finding in write_audit(results.directory, simulation.auditor):
-            logger.warning("%s", finding.sentence)
+    for finding in write_audits(results.directory, simulation.session.hooks):
+        logger.warning("%s", finding.sentence)
     results.add_round(record)
 
     rollback = record.participation.rollback

@@ -323,7 +323,6 @@ def _replay_server(
     caught = _caught_devices(participation)
     auditor = _auditor(session)
     kept = KeptReplies(auditor)
-    auditor.forced = ()
     arrivals = RecordedArrivals(participation)
     coordinator = session.coordinator
     replies = 0
@@ -333,6 +332,7 @@ def _replay_server(
         arrivals.begin(round, coordinator)
         opened = session.open_round(recorded.participants, recorded.extras)
         arrivals.broadcast(opened, coordinator)
+        auditor.replay(recorded)
         coordinator.handle(events.Claimed(recorded.samples))
         for device in recorded.recovered:
             coordinator.handle(events.Recovered(device))
@@ -346,7 +346,7 @@ def _replay_server(
         reasons = kept.verify(is_drawn=round in drawn)
         session.close_round(opened)
         _compare(session, recorded, "; a file was modified, or this host rounds differently")
-        auditor.add(recorded.audit.findings if recorded.audit else ())
+        auditor.apply_findings(recorded.audit.findings if recorded.audit else ())
 
         for device, reason in reasons.items():
             replies += 1
@@ -376,7 +376,9 @@ def _compare(session: Session, recorded: Participation, hint: str) -> None:
         is_same = replies[device] == recorded.audit.replies_sha256[device]
         _require(is_same, f"{where}: the update of device {device} differs from the record{hint}")
 
-    rollback = next((hook.last for hook in session.hooks if isinstance(hook, Rollback)), None)
+    rollback = next(
+        (hook.last_search for hook in session.hooks if isinstance(hook, Rollback)), None
+    )
     _require(rollback == recorded.rollback, f"{where}: the rollback differs from the record{hint}")
 
 

@@ -15,7 +15,7 @@ import grpc.aio
 from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
-from comlad.audit import CommittedStates, StateRequest, needs_commitments
+from comlad.audit import CommittedStates, needs_commitments
 from comlad.config import write_ids
 from comlad.datasets import open_columns
 from comlad.errors import ConfigError, MessageError, Status
@@ -30,6 +30,7 @@ from comlad.rounds import (
     DeviceStates,
     Secrets,
     StateHistory,
+    StateRequest,
     device_messages,
 )
 from comlad.v1 import training_pb2 as pb
@@ -63,6 +64,10 @@ from comlad_device.script import ScriptProcess
 logger = logging.getLogger(__name__)
 
 _CONFIRM_S = 30.0  # how long a process that has the final model tries to reach the server again
+_STATE_IS_LOST = (
+    "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
+    "earlier process saved that state, restart with the same --state directory"
+)
 
 
 class _Joined(NamedTuple):
@@ -239,9 +244,8 @@ class Client:
                     download.advance(done - download.done)
                 case pb.Checkpoints(rounds=rounds):
                     self._checkpoints = tuple(rounds)
-                case pb.StateRequest(device_id=device, sha256=digest) if self._committed:
-                    state = self._committed.find(device, digest)
-                    await stream.write(state_chunks(StateRequest(device, digest), state))
+                case pb.StateRequest():
+                    await self._upload_state(stream, event)
                 case pb.Rejection(round=round, reason=reason, status=status):
                     fields = {"round": round, "reason": reason}
                     logger.warning("round %d: %s", round, reason, extra=fields)
@@ -267,6 +271,21 @@ class Client:
             self._pending.start(assignment, compute, may_block=may_block)
         self._assignment = None
         await self._pending.send(stream)
+
+    async def _upload_state(self, stream: TrainStream, request: pb.StateRequest) -> None:
+        """Send the state that an audit asks for, or continue an interrupted upload."""
+        if self._committed is None:
+            return
+        device = request.device_id
+        state = self._committed.find(device, request.sha256)
+        if state is None:  # an earlier process may have saved it
+            self._committed.restore(device, self._history.estimator_states(device))
+            state = self._committed.find(device, request.sha256)
+        if state is None:
+            logger.warning(_STATE_IS_LOST, device)
+
+        chunks = state_chunks(StateRequest(device, request.sha256), state, request.offset)
+        await stream.write(chunks)
 
     async def _resume(
         self, stream: TrainStream, connector: Connector, joined: _Joined, offer: pb.Resume

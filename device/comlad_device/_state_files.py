@@ -17,6 +17,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.audit import needs_commitments
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.files import open_synced, replacing
@@ -42,7 +43,7 @@ def open_state_files(
 
     Args:
         option: The value of --state. "auto" selects the XDG state directory if the run has a local
-            optimizer, and otherwise saves nothing.
+            optimizer or its audits need the states, and otherwise saves nothing.
 
     Raises:
         ConfigError: The directory is in use, or an explicitly chosen directory is not writable.
@@ -56,7 +57,8 @@ def open_state_files(
             message = f"cannot write to the --state directory {option}: {error}"
             raise ConfigError(message, key="--state", code="unwritable") from error
 
-    if run.local.optimizer is None:
+    is_audited = run.audited and needs_commitments(run.device_state)
+    if run.local.optimizer is None and not is_audited:
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"

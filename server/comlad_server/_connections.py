@@ -33,6 +33,7 @@ from comlad_server._limits import JoinRateLimit
 from comlad_server._slow_devices import SlowDevices
 from comlad_server._stream import Stream
 from comlad_server._traffic import TrafficCounter
+from comlad_server._uploads import StateUploads
 from comlad_server.checkpoints import ServerTotals
 
 # The first and the longest suspension of a device whose stream was cut off.
@@ -50,6 +51,7 @@ class Connections:
         self.totals = totals
         self.observe = observe
         self.hooks: list[ServerHook] = []
+        self.uploads: StateUploads | None = None  # None if the run has already finished
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.run_is_over = False  # messages are ignored from then on
         self.claims = Claims()
@@ -203,6 +205,8 @@ class Connections:
         if self._checkpoints:
             stream.send_checkpoints(self._checkpoints)
         self.dispatcher.ready(stream, resume)
+        if self.uploads is not None:
+            self.uploads.send_requests()  # they overtake the round, which is only queued
         self.final.offer(stream)
         self._changed.set()
 
@@ -220,6 +224,12 @@ class Connections:
                 self.unnotified.tell_later(stream)
         elif self._open is not None and not self.run_is_over:
             self.claims.add_reports(reports, self._open.plan.round)
+
+    def receive_state(self, stream: Stream, data: bytes) -> None:
+        """Receive a StateChunk; raises MessageError if it is invalid or was never requested."""
+        if self.uploads is not None:
+            self.uploads.receive(stream, data)
+            self._changed.set()
 
     def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
         """Find a stream by its token; raises MessageError unless it belongs to the caller."""
@@ -347,9 +357,13 @@ class Connections:
         except TimeoutError:
             return False
         self._changed.clear()
+        self.raise_if_stopped()
+        return True
+
+    def raise_if_stopped(self) -> None:
+        """Raise RoundError if `stop` has been called."""
         if self._stop_reason is not None:
             raise RoundError(self._stop_reason, code="stopped")
-        return True
 
     def notify(self) -> None:
         self._changed.set()

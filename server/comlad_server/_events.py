@@ -41,7 +41,8 @@ _TEXTS = {
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints.
-_PRINTED = {*_TEXTS, "round", "metrics", "started", "resumed", "caught", "rollback", "stopped"}
+_PRINTED = {*_TEXTS, "round", "metrics", "started", "resumed", "stopped"}
+_PRINTED |= {"caught", "rollback", "reinstated"}
 # The minimum interval between two rounds on stdout.
 _PRINT_INTERVAL_S = 0.05
 # The minimum interval between two lines about rejected connections.
@@ -80,6 +81,8 @@ _WARNINGS = {
     "cut_off": "cut off {devices}: {reason}",
     "revoked": "closed the connection of {devices}: {reason}",
     "caught": "{reason}",
+    "reinstated": "device {device} is reinstated: it sent the state that it owed since round "
+    "{round}, and passed the audit",
     "searching": "recomputing the earlier updates of {devices}",
     "rollback": "{reason}",
     "repeated": "{reason}; the round stays open for {devices}",

@@ -1,16 +1,18 @@
-"""Server hooks: optional features that need I/O in a networked run, such as audits."""
+"""Round hooks that also see the connections, and therefore exist only in a networked run."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from comlad.session import ClosedRound
+from comlad.rounds import RoundHook
 from comlad.wire import ReadyClaims
 from comlad_server._peers import Call
-from comlad_server._stream import Stream
 
 
-class ServerHook:
-    """The points at which a feature can act. This base class does nothing."""
+class ServerHook(RoundHook):
+    """A hook in `Session.hooks` with further methods for the events of a server.
+
+    Unlike other round hooks, it may write files. This base class does nothing.
+    """
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Called when a stream joins, before it receives its Welcome."""
@@ -21,21 +23,8 @@ class ServerHook:
     def sending_round(self, devices: Iterable[int]) -> None:
         """Called before a round is sent to these devices."""
 
-    def receive(self, stream: Stream, data: bytes) -> bool:
-        """Return True if the message is for this hook; a MessageError cuts off the stream."""
-        return False
-
-    async def closing(self) -> None:
-        """Called when a round has its replies, for long work that must precede its result."""
-
-    def closed(self, closed: ClosedRound) -> None:
-        """Called when a round closes, before the next one is broadcast."""
-
-    async def complete(self, closed: ClosedRound) -> None:
-        """Finish the work on a closed round before it is recorded. May be called repeatedly."""
-
     def stop(self) -> None:
-        """Stop waiting for devices, because the run is ending."""
+        """Called when the run is ending, possibly more than once."""
 
     def summary(self) -> dict[str, Any]:
         """The keys that the hook adds to summary.json, or replaces."""

@@ -9,6 +9,7 @@ from dataclasses import replace
 from comlad.runs import Metrics, RoundRecord
 from comlad.session import ClosedRound, Session
 from comlad_server._connections import Connections
+from comlad_server._work import HookWorker
 from comlad_server.checkpoints import Checkpoint, Checkpoints
 from comlad_server.result_files import Results
 
@@ -24,8 +25,14 @@ class Recorder:
     """
 
     def __init__(
-        self, session: Session, results: Results, checkpoints: Checkpoints, connections: Connections
+        self,
+        session: Session,
+        results: Results,
+        checkpoints: Checkpoints,
+        connections: Connections,
+        worker: HookWorker,
     ) -> None:
+        self._worker = worker
         self._session = session
         self._results = results
         self._checkpoints = checkpoints
@@ -44,8 +51,7 @@ class Recorder:
             return
         closed, reply_seconds, close_seconds = self.closed
         self.closed = None  # if a hook fails, the round is not recorded
-        for hook in self._connections.hooks:
-            await hook.complete(closed)
+        await self._worker.after_close()
         self.closed = closed, reply_seconds, close_seconds
 
     async def record(self) -> None:

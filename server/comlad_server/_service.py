@@ -278,7 +278,9 @@ class TrainingService:
                 stream.message_bytes += len(data)
                 if starts_with_event(data, "report"):
                     connections.receive_report(stream, data)
-                elif not any(hook.receive(stream, data) for hook in connections.hooks):
+                elif starts_with_event(data, "state_chunk"):
+                    connections.receive_state(stream, data)
+                else:
                     connections.receive(stream, data)
                 del data  # so that it is freed before the next message arrives
         except MessageError as error:

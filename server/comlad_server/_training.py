@@ -8,20 +8,19 @@ import asyncio
 import time
 from typing import Any
 
-from comlad.audit import Auditor, Rollback
 from comlad.coordinator import events
 from comlad.datasets import open_columns
 from comlad.errors import RoundError
 from comlad.experiment import Prepared, with_stated_scales
 from comlad.session import ClosedRound, OpenRound, Session
-from comlad_server._audits import AuditDriver, Rollbacks
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
+from comlad_server._features import server_hooks
 from comlad_server._peers import Peers
-from comlad_server._privacy import RequireNoise, SentRounds
 from comlad_server._recorder import Recorder
 from comlad_server._service import TrainingService
 from comlad_server._waiting import Waiter
+from comlad_server._work import HookWorker
 from comlad_server.checkpoints import Checkpoints
 from comlad_server.result_files import Results, versions, write_experiment_file
 
@@ -46,20 +45,14 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
-        for hook in session.hooks:  # the server's counterpart of each feature that needs I/O
-            if isinstance(hook, Auditor):
-                connections.hooks.append(AuditDriver(hook, connections, results.directory, peers))
-            elif isinstance(hook, Rollback):
-                connections.hooks.append(Rollbacks(hook, connections))
-        if (privacy := experiment.privacy) is not None:
-            connections.hooks.append(RequireNoise())
-            if privacy.is_protected:
-                connections.hooks.append(SentRounds(privacy, experiment.rounds, results))
+        connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
+        session.hooks = [*session.hooks, *connections.hooks]
         for device in session.last_excluded:  # a device that is not banned was revoked
             connections.exclude_revoked(device, "its certificate was revoked")
         self.service = TrainingService(prepared, connections, peers)
-        self._recorder = Recorder(session, results, checkpoints, connections)
-        self._waiter = Waiter(connections, self._recorder)
+        self._worker = HookWorker(session, connections)
+        self._recorder = Recorder(session, results, checkpoints, connections, self._worker)
+        self._waiter = Waiter(connections, self._recorder, self._worker)
 
     async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
         """Run all rounds, and return the summary; it is written even if RoundError is raised."""
@@ -145,8 +138,7 @@ class TrainingRun:
     async def _close_round(self, opened: OpenRound) -> ClosedRound:
         connections = self.connections
         claims = connections.claims
-        for hook in connections.hooks:
-            await hook.closing()
+        await self._worker.before_close()
         connections.count_traffic()
         opened.samples = dict(claims.samples)
         opened.held_out = dict(claims.held_out)
@@ -155,14 +147,14 @@ class TrainingRun:
         closed = self._session.close_round(opened)
         connections.traffic.closed()
         connections.close()
-        for hook in connections.hooks:
-            hook.closed(closed)
+        self._worker.closed(closed)
         connections.slow.closed(closed)
         return closed
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
         self.connections.stop(reason)
+        self._worker.stop()
         for hook in self.connections.hooks:
             hook.stop()
         self._recorder.save_during_evaluation()
@@ -181,6 +173,7 @@ class TrainingRun:
         connections = self.connections
         totals = self._results.totals
         ended = time.monotonic()
+        self._worker.stop()
         for hook in connections.hooks:
             hook.stop()
         connections.run_is_over = True

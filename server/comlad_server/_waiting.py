@@ -8,6 +8,7 @@ from comlad.coordinator import Action, events
 from comlad.errors import RoundError
 from comlad_server._connections import Connections
 from comlad_server._recorder import Recorder
+from comlad_server._work import HookWorker
 
 # The interval between measurements of the devices' progress.
 _MEASURE_S = 1.0
@@ -16,7 +17,8 @@ _MEASURE_S = 1.0
 class Waiter:
     """Sends the coordinator its ticks. Raises RoundError if the run must stop."""
 
-    def __init__(self, connections: Connections, recorder: Recorder) -> None:
+    def __init__(self, connections: Connections, recorder: Recorder, worker: HookWorker) -> None:
+        self._worker = worker
         self._connections = connections
         self._coordinator = connections.coordinator
         self._recorder = recorder
@@ -67,6 +69,7 @@ class Waiter:
         wakeup = min(self._coordinator.next_wakeup(), until)
         timeout_s = None if wakeup == math.inf else wakeup - time.monotonic()
         await self._connections.wait_for_change(timeout_s)
+        await self._worker.while_waiting()
 
     def _check_capacity(self, max_connections: int) -> None:
         """Stop if the limit on open files keeps out devices that the start needs."""

@@ -2,6 +2,7 @@
 
     audits/ROUND-DEVICE/finding.json    a failed audit
     audits/ROUND-DEVICE/case.npz        the inputs to repeat it, if the update was wrong
+    audits/debts/DEVICE.npz             an audit that waits for the state of a suspended device
     audits/replies/ROUND.npz            all replies, with [audit] keep_replies
 
 Each line of rounds.jsonl ends with `chain`, a SHA-256 of the previous chain value and this line.
@@ -11,7 +12,7 @@ import json
 import shutil
 import zipfile
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from importlib.metadata import version
 from io import BytesIO
@@ -21,14 +22,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.audit import Auditor, Case, SentReply, Verdict
+from comlad.audit import Auditor, Case, Debt, SentReply, Verdict
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.files import replacing
 from comlad.method import Method
 from comlad.process.portability import sync_directory
 from comlad.rng import device_key
-from comlad.rounds import describe_build
+from comlad.rounds import RoundHook, describe_build
 from comlad.runs import Finding, RoundRecord, Totals, reading
 
 AUDITS = "audits"
@@ -43,6 +44,14 @@ class DeviceKey(NamedTuple):
 
     serial_number: int
     devices: frozenset[int]
+
+
+def write_audits(directory: Path, hooks: Iterable[RoundHook]) -> tuple[Finding, ...]:
+    """Call `write_audit` if one of a run's hooks is an auditor."""
+    for hook in hooks:
+        if isinstance(hook, Auditor):
+            return write_audit(directory, hook)
+    return ()
 
 
 def write_audit(
@@ -91,6 +100,54 @@ def _write_finding(
         draft.write(json.dumps(contents, indent=2).encode() + b"\n")
     sync_directory(directory / AUDITS)
     sync_directory(directory)
+
+
+class DebtFiles:
+    """Keeps one file for each open debt of a run.
+
+    Debts are not part of checkpoints. A server that returns to a checkpoint would otherwise forget
+    a newer debt, or ask for a state that the device has delivered and then dropped.
+    """
+
+    def __init__(self, directory: Path, method: Method) -> None:
+        self._folder = directory / AUDITS / "debts"
+        self._method = method
+        self._written: dict[int, Debt] = {}  # by device id
+
+    def read(self) -> list[Debt]:
+        """Read the debts of an earlier server; raises ConfigError if a file is damaged."""
+        for file in sorted(self._folder.glob("[0-9]*.npz")):
+            with reading(file):
+                arrays = _unpack(file.read_bytes())
+                values = json.loads(arrays["values"].tobytes())
+                case = Case.join(values["device"], values, arrays)
+                self._written[case.device] = Debt(case, values["round"], values["scale"])
+        return list(self._written.values())
+
+    def update(self, debts: Mapping[int, Debt]) -> None:
+        """Write the new debts, and delete the files of those that are no longer open."""
+        for device in self._written.keys() - debts.keys():
+            self._file(device).unlink(missing_ok=True)
+            del self._written[device]
+            sync_directory(self._folder)
+
+        for device in debts.keys() - self._written.keys():
+            self._write(debts[device])
+            self._written[device] = debts[device]
+
+    def _write(self, debt: Debt) -> None:
+        device = debt.case.device
+        values, arrays = debt.case.split(self._method.coding)
+        values |= {"device": device, "round": debt.round, "scale": debt.scale}
+        arrays["values"] = np.frombuffer(json.dumps(values).encode(), np.uint8)
+
+        self._folder.mkdir(parents=True, exist_ok=True)
+        with replacing(self._file(device)) as draft:
+            np.savez(draft, allow_pickle=False, **arrays)
+        sync_directory(self._folder.parent)
+
+    def _file(self, device: int) -> Path:
+        return self._folder / f"{device}.npz"
 
 
 def read_findings(directory: Path) -> list[Finding]:
@@ -142,8 +199,9 @@ def remove_audits(directory: Path) -> None:
     """Remove the audit files of an earlier run, but leave unrelated files in audits/."""
     for file in (directory / AUDITS).glob("*/finding.json"):
         shutil.rmtree(file.parent)
-    for file in (directory / AUDITS).glob("replies/[0-9]*.npz"):
-        file.unlink()
+    for pattern in ("replies/[0-9]*.npz", "debts/[0-9]*.npz"):
+        for file in (directory / AUDITS).glob(pattern):
+            file.unlink()
 
 
 def added_rounds(experiment: Experiment, totals: Totals) -> int:
@@ -199,8 +257,9 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
 
 
 def _folder(directory: Path, finding: Finding) -> Path:
-    # A device can have two findings in a round: its own, and one for sharing a certificate.
-    suffix = "-key" if finding.kind == "key" else ""
+    # A device can have several findings in a round, but only one for a wrong reply.
+    is_suspension = finding.kind in ("unanswered", "overdue") and not finding.out
+    suffix = f"-{finding.kind}" if is_suspension or finding.kind == "key" else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 
 

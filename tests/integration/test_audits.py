@@ -23,7 +23,7 @@ from cluster import (
 from loopback import loopback_server, run_on_loopback
 from parity import replay, run_simulated
 
-from comlad.audit import Auditor, CommittedStates
+from comlad.audit import Auditor
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
 from comlad.wire import ReadyClaims, encode_ready
@@ -31,7 +31,7 @@ from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection import ServerRefusedError
 from comlad_lab.verify import verify
 from comlad_lab.view.watch import status_line
-from comlad_server._audits import AuditDriver
+from comlad_server._audits import AuditEnforcement
 
 pytestmark = pytest.mark.integration
 
@@ -117,45 +117,28 @@ def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
     assert one != other
 
 
-def test_excludes_a_device_that_withholds_its_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    find = CommittedStates.find
-    monkeypatch.setattr(
-        CommittedStates, "find", lambda own, i, digest: find(own, i, digest) if i else None
-    )
-
-    make_keys(keys := tmp_path / "keys", 5, groups=["0", "1-4"])
-
-    with loopback_server(HONEST | DM21, tmp_path, keys=keys) as server:
-        server.connect([0])
-        with server.devices([1, 2, 3, 4]):
-            summary = server.finish()
-
-    assert [each["out"] for each in summary["audit"]["caught"]] == [False, False, True]
-    assert caught(summary) == [(0, "unanswered")]
-    with loopback_server(HONEST, tmp_path / "later", keys=keys) as later:
-        assert "revoked" in str(later.connect([0]).exception(PATIENCE_S))
-        later.stop()
-
-
+# With f = 2, the round needs the device's second attempt.
+@pytest.mark.parametrize(("tolerate", "per_process"), [(1, 5), (2, 1)])
 def test_a_device_with_an_unknown_state_recovers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tolerate: int, per_process: int
 ) -> None:
     received = Auditor.received
 
     def forget(auditor: Auditor, device: int, values: bytes, indices: bytes) -> bytes:
-        is_forgotten = device == auditor.replies.plan.round == 2
+        has_recovered = device in auditor.replies.cohort.recovered
+        is_forgotten = device == auditor.replies.plan.round == 2 and not has_recovered
         return received(auditor, device, values, bytes(64) if is_forgotten else indices)
 
     monkeypatch.setattr(Auditor, "received", forget)
     tables = HONEST | DM21 | {"audit": HONEST["audit"] | {"keep_replies": True}}
+    tables["devices"] = HONEST["devices"] | {"tolerate": tolerate}
 
-    summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, 5)
+    summary = run_on_loopback(prepare(read_experiment(tables)), tmp_path, per_process)
 
     (record,) = tmp_path.rglob("rounds.jsonl")
     assert list(verify(record.parent, rounds=6))[-1].endswith("all correct")
-    assert (summary["faults"]["rejected"], summary["lost_states"]["2"]) == (1, 1)
+    assert summary["faults"]["rejected"] == 0  # a rejection would lower f
+    assert (summary["faults"]["stray"], summary["lost_states"]["2"]) == (1, 1)
     assert not caught(summary)
 
 
@@ -174,7 +157,7 @@ def test_refuses_a_device_without_audit_support(
 
 def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, loopback_server(ATTACKED, tmp_path) as server:
-        patch.setattr(AuditDriver, "_announce", lambda *_: 1 / 0)
+        patch.setattr(AuditEnforcement, "_announce", lambda *_: 1 / 0)
         with server.devices([0, 1, 2, 4], [3]), pytest.raises(ZeroDivisionError):
             server.finish()
     assert not read_rounds(server.out)
@@ -202,7 +185,7 @@ def test_revokes_the_key_for_later_runs(
             pytest.MonkeyPatch.context() as patch,
             loopback_server(tables, tmp_path, keys=keys) as server,
         ):
-            patch.setattr(AuditDriver, "_announce", lambda *_: 1 / 0)
+            patch.setattr(AuditEnforcement, "_announce", lambda *_: 1 / 0)
             with server.devices([0, 1, 2], [3], [4]), pytest.raises(ZeroDivisionError):
                 server.finish()
         shutil.rmtree(server.out / "audits/0-4-key")  # as if it had died before that

@@ -12,6 +12,7 @@ from marker_attack import MARKED, marked
 from parity import run_simulated
 
 from comlad.audit import Rollback
+from comlad.audit._rollback import RecomputedReply
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader, describe_audits
 from comlad_lab.replay import replay_run
@@ -83,7 +84,8 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     tables = marked(4, 11, devices=DEVICES)
 
     with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
-        patch.setattr(Rollback, "recompute", lambda *_: repeat((0, 0, False)))  # never ends
+        endless = repeat(RecomputedReply(0, 0, is_wrong=False))
+        patch.setattr(Rollback, "recompute", lambda *_, **__: endless)
         with server.devices([0, 2, 3, 4]):
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")

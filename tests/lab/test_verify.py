@@ -174,7 +174,7 @@ def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) 
     tables = marked(4, 11)
     tables["audit"]["keep_replies"] = keeps
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Rollback, "recompute", lambda *_: [RecomputedReply(11, 11, True)])
+        patch.setattr(Rollback, "recompute", lambda *_, **__: [RecomputedReply(11, 11, True)])
         run_simulated(prepare(read_experiment(tables)), tmp_path)
 
     with pytest.raises(VerificationError, match="round 12: the rollback differs"):

@@ -1,18 +1,16 @@
-"""How long an audit waits for a device's state, on a simulated clock."""
+"""How long the server waits for a device's state, on a simulated clock."""
 
 import asyncio
 from contextlib import suppress
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 from simulated_clock import simulate
 
-from comlad.audit import StateRequest
-from comlad.runs import ByteCount
+from comlad.rounds import FetchStates, RoundHook, StateRequest
 from comlad.v1 import training_pb2 as pb
-from comlad_server import _audits
+from comlad_server import _uploads, _work
 
 
 @pytest.mark.parametrize(
@@ -32,38 +30,42 @@ def test_waits_while_the_state_makes_progress(
     chunk_bytes: int,
     waited_s: float,
 ) -> None:
-    auditor = MagicMock()
-    connections = MagicMock()
-    request = StateRequest(0, bytes(32))
-    auditor.method.width = 10**6
-    auditor.audit.wanted.return_value = [request]
-    auditor.method.state = SimpleNamespace(vectors=1, has_optimizer=False)
-    stream = connections.stream_of.return_value = MagicMock(devices=(0,), due_chunks=0)
+    fetch = FetchStates([StateRequest(0, bytes(32))])
+    hook = RoundHook()
+    monkeypatch.setattr(hook, "work_after_close", lambda: [fetch])
+    session = MagicMock(hooks=[hook])
+    session.method.width = 10**6
+    session.method.dtype = "float64"
+    session.method.state = SimpleNamespace(vectors=1, has_optimizer=False)
+    session.coordinator.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
+
     changed = asyncio.Event()
 
     async def wait_for_change(timeout_s: float) -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(changed.wait(), timeout_s)
 
-    connections.ready = {stream}
-    connections.wait_for_change = wait_for_change
+    stream = MagicMock(devices=(0,), due_chunks=0)
+    connections = MagicMock(wait_for_change=wait_for_change)
+    connections.stream_of.return_value = stream
     connections.dispatcher.elapsed = round_s
-    connections.coordinator.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
-    monkeypatch.setattr(_audits, "time", clock)
-    audits = _audits.AuditDriver(auditor, connections, Path("missing"), MagicMock())
+    monkeypatch.setattr(_work, "time", clock)
+    monkeypatch.setattr(_uploads, "time", clock)
+    worker = _work.HookWorker(session, connections)
 
     def send(last: bool) -> None:
         chunk = pb.StateChunk(sha256=bytes(32), data=bytes(chunk_bytes), last=last)
-        audits.receive(stream, pb.TrainRequest(state_chunk=chunk).SerializeToString())
+        connections.uploads.receive(stream, pb.TrainRequest(state_chunk=chunk).SerializeToString())
         if last:
             changed.set()
 
     async def audit() -> None:
         await asyncio.sleep(round_s)
-        audits.closed(MagicMock(opened=MagicMock(byte_count=MagicMock(ByteCount))))
+        worker.closed(MagicMock())
         for number in range(1, 101):
             asyncio.get_running_loop().call_later(5 * number, send, number == 100)
-        await audits._receive_states(MagicMock(wanted=list))
+        await worker.after_close()
 
     assert simulate(audit()) - round_s == pytest.approx(waited_s)
+    assert list(fetch.failures) == [0]

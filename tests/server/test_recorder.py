@@ -23,7 +23,7 @@ async def run_rounds(
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
         connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
-        recorder = Recorder(session, results, checkpoints, connections)
+        recorder = Recorder(session, results, checkpoints, connections, worker=Mock())
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:

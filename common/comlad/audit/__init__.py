@@ -1,20 +1,19 @@
 """Audits: the server recomputes random replies, and bans devices whose replies are wrong.
 
-The `Auditor` is a round hook. After each round, the driver completes its pending audit:
+The `Auditor` is a round hook (see `comlad.rounds.RoundHook`). After each round, it has the engine
+fetch the private states of the sampled devices, and recomputes their replies. A device whose state
+does not arrive is suspended until it delivers (`_debts.py`). `Audit` holds the settings, and
+`RoundAudit` the audits of one round.
 
-    audit = auditor.audit
-    while not audit.is_complete:
-        audit.compute(states)    # fetched from the devices, as `audit.wanted()` lists them
-    auditor.conclude()
-
-Two more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the model,
-and `Reassignment` gives the subsets of silent and banned devices to the others.
+Three more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the
+model, `Lookback` recomputes all replies of a suspicious device, and `Reassignment` gives the
+subsets of silent and banned devices to the others.
 
 Read `_auditor.py` first, then `_verifier.py`. The idea of audits is due to Gupta and Vaidya,
 arXiv 1912.09528. See docs/guides/audits.md.
 """
 
-from comlad.audit._auditor import Auditor, RoundAudit, StateRequest
+from comlad.audit._auditor import Auditor, RoundAudit
 from comlad.audit._commitments import Case, CommittedStates, SentReply
 from comlad.audit._comparison import (
     arithmetic_risk,
@@ -22,6 +21,7 @@ from comlad.audit._comparison import (
     has_negligible_tolerance,
     rounds_alike,
 )
+from comlad.audit._debts import Debt
 from comlad.audit._kept_replies import KeptReplies
 from comlad.audit._lookback import Lookback
 from comlad.audit._reassignment import Reassignment
@@ -35,13 +35,13 @@ __all__ = [
     "Auditor",
     "Case",
     "CommittedStates",
+    "Debt",
     "KeptReplies",
     "Lookback",
     "Reassignment",
     "Rollback",
     "RoundAudit",
     "SentReply",
-    "StateRequest",
     "Verdict",
     "Verifier",
     "arithmetic_risk",

@@ -1,76 +1,101 @@
 """The auditor: a round hook that samples replies, verifies them, and bans devices.
 
-Round t is audited while the devices compute round t + 1. The device's reply to round t + 1 is
-therefore the first one that is dropped. `Rollback` removes its earlier wrong replies.
+Round t is audited while the devices compute round t + 1. If a device fails that audit, its reply to
+round t + 1 is therefore the first one that is dropped. `Rollback` removes earlier wrong replies.
 
-Asynchronous rounds draw among all cached updates that have not been audited yet. Drawing among the
-new replies would give a slow attacker its full weight, but only a few audits.
+Each failed or unfinished audit is recorded as a `Finding`. A wrong reply is a *strike*, and
+[audit] strikes of them ban the device. A state that does not arrive only suspends the device
+(see `_debts`). Every finding *evicts* the device's cached update from asynchronous rounds.
+
+In asynchronous rounds, the replies to audit are sampled from all cached updates that have not been
+audited yet. Sampling only new replies would give a slow attacker its full weight, but few audits.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 from numpy.random import Generator
 
+from comlad import rng
 from comlad.audit._commitments import EMPTY_DIGEST, Case, RawReplies, SentReply, state_digest
+from comlad.audit._debts import Debt, Debts
 from comlad.audit._settings import Audit, Draw, needs_commitments
 from comlad.audit._verifier import Verdict, Verifier
 from comlad.compression import Buffer
 from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
-from comlad.estimators import LAST_MODEL, StateVectors, Vector
+from comlad.estimators import LAST_MODEL, Vector
 from comlad.method import Method, model_checksum
-from comlad.rng import Purpose, RandomStream, device_generator, restart, run_generator
-from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState, array_digest
-from comlad.runs import AuditRecord, Finding
+from comlad.rounds import (
+    Compute,
+    FetchStates,
+    HookState,
+    Plans,
+    RoundHook,
+    RoundPlan,
+    ServerState,
+    StateRequest,
+    Work,
+    array_digest,
+)
+from comlad.runs import AuditRecord, Finding, Participation
 
-
-class StateRequest(NamedTuple):
-    """A request for the private state of a device, identified by its digest."""
-
-    device: int
-    digest: bytes
+_OWES_STATE = "it owes an audit its estimator state"
 
 
 @dataclass(eq=False)
 class RoundAudit:
-    """The audits of a closed round. The auditor sets `record` when it concludes them."""
+    """The audits of a closed round.
+
+    Attributes:
+        verifier: Recomputes the replies.
+        plan: The plan of the round.
+        sent: All replies of the round, by device id.
+        pending: The replies that were sampled, and have no verdict yet.
+        scale: The largest gradient coordinate that the server has computed. The tolerance for
+            rounding errors is proportional to it.
+        verdicts: Each audited reply with its verdict, by device id.
+        undelivered: Each reply whose state did not arrive, with the reason.
+        lookbacks: Maps a device id to a search for the round of its first wrong earlier reply.
+        first_wrong_round: Maps a device id to that round, if its search has found a wrong reply.
+        state_bytes: The total size of the uploaded states.
+        record: Set once the auditor has concluded the audits.
+    """
 
     verifier: Verifier
     plan: RoundPlan
-    sent: Mapping[int, SentReply]  # all replies, by device id
-    pending: list[Case]  # the replies that were drawn, and have no verdict yet
-    scale: float  # S, as in `Verdict`
+    sent: Mapping[int, SentReply]
+    pending: list[Case]
+    scale: float
 
     def __post_init__(self) -> None:
-        self.verdicts: dict[int, tuple[Case, Verdict]] = {}  # by device id
-        self.unanswered: list[int] = []  # the devices whose state upload failed
-        # By device id, a search that returns the round of the device's first wrong earlier reply.
+        self.verdicts: dict[int, tuple[Case, Verdict]] = {}
+        self.undelivered: list[tuple[Case, str]] = []
         self.lookbacks: dict[int, Callable[[], int | None]] = {}
-        self.first_wrong: dict[int, int] = {}  # the results of the searches that found one
-        self.state_bytes = 0  # the total size of the uploaded states
+        self.first_wrong_round: dict[int, int] = {}
+        self.state_bytes = 0
         self.record: AuditRecord | None = None
 
-    @property
-    def is_complete(self) -> bool:
-        return not (self.pending or self.lookbacks)
+    def wanted_states(self) -> list[StateRequest]:
+        """The states that the pending replies need next."""
+        requests = [case.next_request() for case in self.pending]
+        return [request for request in requests if request is not None]
 
-    def wanted(self) -> list[StateRequest]:
-        """The states that the next call of `compute` needs."""
-        requests = [_next_request(case) for case in self.pending]
-        return [request for request in requests if request.digest not in (b"", EMPTY_DIGEST)]
+    def work(self) -> Iterator[Work]:
+        """Fetch states and verify replies until no reply is pending."""
+        while self.pending or self.lookbacks:
+            fetch = FetchStates(self.wanted_states())
+            if fetch.requests:
+                yield fetch
+            yield Compute(partial(self._compute, fetch), is_long=bool(self.lookbacks))
 
-    def compute(self, states: Mapping[int, StateVectors | None]) -> None:
+    def _compute(self, fetched: FetchStates) -> None:
         """Run the lookbacks and verify the pending replies. This may run in a thread.
 
         A reply stays pending if its audit also needs the device's state after the round.
-
-        Args:
-            states: The `wanted` states by device id. A state is None if its upload failed. If a
-                device has no entry, its audit is dropped.
         """
         cases = self.pending
         self.pending = []
@@ -79,31 +104,27 @@ class RoundAudit:
             search = self.lookbacks.pop(device)
             wrong_round = search()
             if wrong_round is not None:
-                self.first_wrong[device] = wrong_round
+                self.first_wrong_round[device] = wrong_round
 
         for case in cases:
-            self._verify(case, states)
+            device = case.device
+            if case.next_request() is None:
+                self._verify(case.with_next_state({}))
+            elif device in fetched.states:
+                state = fetched.states[device]
+                self.state_bytes += sum(vector.nbytes for vector in state.values())
+                self._verify(case.with_next_state(state))
+            elif device in fetched.failures:
+                self.undelivered.append((case, fetched.failures[device]))
+            # Otherwise the engine does not blame the device, so the audit is dropped.
 
-    def _verify(self, case: Case, states: Mapping[int, StateVectors | None]) -> None:
-        device, digest = _next_request(case)
-        if digest:
-            state = {} if digest == EMPTY_DIGEST else states.get(device)
-            if state is None:
-                if device in states:
-                    self.unanswered.append(device)
-                return
-            self.state_bytes += sum(vector.nbytes for vector in state.values())
-            if case.before is None:
-                case = replace(case, before=state)
-            else:
-                case = replace(case, after=state)
-
+    def _verify(self, case: Case) -> None:
         verdict = self.verifier.verify(case, self.scale)
         self.scale = verdict.scale
         if verdict.needs_after:
             self.pending.append(case)
         else:
-            self.verdicts[device] = case, verdict
+            self.verdicts[case.device] = case, verdict
 
     def digests(self) -> tuple[str, tuple[str, ...]]:
         """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
@@ -113,31 +134,44 @@ class RoundAudit:
         return array_digest(self.plan.model).hex(), tuple(reply_digests)
 
 
-def _next_request(case: Case) -> StateRequest:
-    """Request the state before the reply first, and the state after it second."""
-    digest = case.sent.before if case.before is None else case.sent.after
-    return StateRequest(case.device, digest)
-
-
 class Auditor(RoundHook):
-    """The round hook that draws replies for auditing, and bans the devices that fail.
+    """The round hook that samples replies for auditing, and bans the devices that fail.
 
     Args:
         settings: The resolved [audit] table.
         method: The method whose replies are recomputed.
-        coordinator: The run's coordinator, which the auditor tells about bans.
+        coordinator: The run's coordinator, which the auditor tells about bans and suspensions.
         rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
             failed audit near the end extends the run.
         start: The server's state before the first round of this process.
         saved: The result of `state` in a checkpoint; None for a new run.
+
+    Attributes:
+        replies: The replies of the open round.
+        audit: The audits of the last closed round.
+        findings: All findings of the run, in the order in which they were applied.
+        debts: The audits that wait for the state of a suspended device.
+        heterogeneous: The ids of the devices that get a tolerance for rounding errors. A networked
+            run adds devices as they join.
+        generator: Returns the random generator that samples the replies of a round. A networked run
+            replaces it with one that does not derive from the seed.
+        shared_certificates: Maps a device id to all devices that its TLS certificate names, which
+            are banned together. Only a networked run has entries.
+        scale: `RoundAudit.scale` after the last concluded audit.
+        restored_scale: The scale of the model that a rollback has just restored. It replaces
+            `scale` after the current audit, because a discarded model with huge gradients would
+            otherwise widen the tolerance for good.
+        committed: Maps a device id to the digests of the private states from which it may continue.
+            The first follows its last accepted reply. A second one is the replacement that the
+            server sent after the device had lost that state.
 
     Raises:
         ConfigError: The replies of the method cannot be recomputed reliably.
     """
 
     name = "audit"
-    replies: RawReplies  # of the open round
-    audit: RoundAudit  # of the last closed round
+    replies: RawReplies
+    audit: RoundAudit
 
     def __init__(
         self,
@@ -154,31 +188,25 @@ class Auditor(RoundHook):
         self.rounds = rounds
         self.planned_rounds = rounds
         self.coordinator = coordinator
-        self.discarded = start.discarded
-        self.heterogeneous = set(settings.heterogeneous or ())  # a server adds to this set
+        self.start_round = start.round
+        self.discarded_at_start = start.discarded  # the rounds that earlier rollbacks removed
+        self.heterogeneous = set(settings.heterogeneous or ())
         self.verifier = Verifier(method, self.heterogeneous)
         self.has_commitments = needs_commitments(method.state)
-
-        key = run_generator(method.seed, RandomStream.AUDIT).bytes(16)
-        seeded = device_generator(key, Purpose.SAMPLING, 0)
-        # Returns the generator for a round's draw. A server replaces it with a secret one.
-        self.generator: Callable[[int], Generator] = partial(restart, seeded, key, Purpose.SAMPLING)
-        self.forced: Collection[int] | None = None  # replaces the draw when a run is replayed
+        self.generator = _seeded_generators(method.seed)
+        self.shared_certificates: dict[int, Collection[int]] = {}
 
         if saved is None:
             saved = HookState({"scale": self.verifier.first_scale(start)}, {})
-        self.scale: float = saved.values["scale"]  # S, as in `Verdict`
-        # The S to which a rollback returns once the audit of its round is concluded. Otherwise a
-        # discarded model with huge gradients would widen the tolerance for good.
+        self.scale: float = saved.values["scale"]
         self.restored_scale: float | None = None
-
-        # By device id, the digest of its private state after its last accepted reply, followed by
-        # the digest of the replacement if it has lost that state since.
         self.committed: Mapping[int, tuple[bytes, ...]] = {}
         self.findings: list[Finding] = []
-        # By id of a device with a finding, the rounds of its last `forgive` passed audits.
-        self._passed: dict[int, list[int]] = {}
-        # The last step's model as sent, for estimators whose only state is that model.
+        self.debts = Debts(self.verifier, coordinator, self.findings)
+
+        self._draw: Draw | None = None  # from `closing` until `closed`
+        self._replayed: AuditRecord | None = None  # the recorded audits, if a run is replayed
+        # If an estimator's only state is the previous model, the server keeps that model here.
         self._last_model: Vector | None = None
         self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
         self._restore(saved)
@@ -189,24 +217,23 @@ class Auditor(RoundHook):
         self.heterogeneous.update(values.get("heterogeneous", ()))
         self._last_model = arrays.get("last_model")
 
-        for device, passed_rounds in values.get("passed", {}).items():
-            self._passed[int(device)] = list(passed_rounds)
-
         committed = {}
         for device, digests in values.get("committed", {}).items():
             committed[int(device)] = tuple(bytes.fromhex(digest) for digest in digests)
         self.committed = committed
 
-        for device, (case_values, array_names) in values.get("unaudited", {}).items():
+        for device, saved_case in values.get("unaudited", {}).items():
+            case_values, array_names = saved_case  # see `state`
             case_arrays = {name: arrays[f"{device}/{name}"] for name in array_names}
             self._unaudited[int(device)] = Case.join(int(device), case_values, case_arrays)
 
-        self.add(Finding(*fields) for fields in values.get("findings", ()))
+        self.apply_findings(Finding(*fields) for fields in values.get("findings", ()))
 
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
     ) -> RoundPlan:
-        if plan.sent is not None:  # a device with a corrupted model would look Byzantine
+        has_compressed_downlink = plan.sent is not None
+        if has_compressed_downlink:  # a device with a corrupted model would look Byzantine
             plan = replace(plan, checksum=model_checksum(plan.model))
         self.replies = RawReplies(
             estimator=self.method.estimator,
@@ -218,52 +245,86 @@ class Auditor(RoundHook):
         )
         return plan
 
+    def replay(self, recorded: Participation) -> None:
+        """Audit the recorded replies, and use the recorded findings instead of new ones."""
+        self._replayed = recorded.audit
+
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
+        """Keep a reply, and return its index bytes without the commitment."""
         return self.replies.add(device, values, indices)
 
+    def work_while_waiting(self) -> Iterator[Work]:
+        return self.debts.collect()
+
     def closing(self) -> bool:
-        """Start the round's draw; return True if it needs the distances from the aggregate."""
+        """Start sampling replies; return True if that needs their distances from the aggregate."""
         round = self.replies.plan.round
         settings = self.settings
+
+        # For some rounds after the start and after each finding, every round has an audit.
         alert_start = self.findings[-1].round + 1 if self.findings else 0
-        if settings.alert and round < alert_start + settings.alert:
-            settings = replace(settings, per_round=max(settings.per_round or 0, 1))
+        alert_rounds = settings.alert or 0
+        if alert_rounds and round < alert_start + alert_rounds:
+            at_least_one = max(settings.per_round or 0, 1)
+            settings = replace(settings, per_round=at_least_one)
 
         rounds_left = self.rounds - round - 1
         self._draw = Draw(settings, rounds_left, self.generator(round))
         return self._draw.needs_distances
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        """Draw the replies to audit, and prepare their `audit`."""
+        """Sample the replies to audit, and prepare their `audit`."""
+        assert self._draw is not None
         plan = self.replies.plan
         sent = self.replies.sent
-        self.discarded = state.discarded
 
-        cached = state.cache.updates if plan.max_staleness else {}
+        is_asynchronous = plan.max_staleness > 0
+        cached = state.cache.updates if is_asynchronous else {}
         unaudited = {device: case for device, case in self._unaudited.items() if device in cached}
         for device, reply in sent.items():
             if device in cached:
-                unaudited[device] = self.case(device, reply)
+                unaudited[device] = self.case_of(device, reply)
 
-        candidates = sent.keys() | unaudited.keys()
-        drawn = self.forced
-        if drawn is None:
-            drawn = self._draw.devices(candidates, distances)
+        if self._replayed is None:
+            drawn = self._draw.devices(sent.keys() | unaudited.keys(), distances)
+        else:
+            drawn = list(self._replayed.audited)
+        self._draw = None
 
         cases = []
         for device in drawn:
             if device in unaudited:
                 cases.append(unaudited[device])
             elif device in sent:
-                cases.append(self.case(device, sent[device]))
+                cases.append(self.case_of(device, sent[device]))
         not_drawn = unaudited.keys() - set(drawn)
         self._unaudited = {device: unaudited[device] for device in not_drawn}
 
-        if plan.last_accepted is not None:
+        devices_have_state = plan.last_accepted is not None
+        if devices_have_state:
             self._update_commitments(sent, state)
         self.audit = RoundAudit(
             verifier=self.verifier, plan=plan, sent=sent, pending=cases, scale=self.scale
         )
+
+    def wanted_states(self) -> list[StateRequest]:
+        has_closed_round = hasattr(self, "audit")
+        fresh = self.audit.wanted_states() if has_closed_round else []
+        return [*fresh, *self.debts.wanted_states()]
+
+    def work_after_close(self) -> Iterator[Work]:
+        """Complete the audits of the closed round, apply their findings, and set their record."""
+        audit = self.audit
+        yield from audit.work()
+        if self._replayed is not None:
+            self.apply_findings(self._replayed.findings)
+            model, replies = audit.digests()
+            audit.record = replace(self._replayed, model_sha256=model, replies_sha256=replies)
+            return
+
+        is_last_chance = self._is_last_round() and bool(self.debts.not_yet_overdue())
+        yield from self.debts.collect(waits=is_last_chance)
+        self._conclude(audit)
 
     def record(self) -> Mapping[str, Any]:
         return {"audit": self.audit.record}
@@ -289,103 +350,65 @@ class Auditor(RoundHook):
             "findings": list(self.findings),
             "committed": committed,
             "heterogeneous": sorted(self.heterogeneous),
-            "passed": {str(device): rounds for device, rounds in self._passed.items()},
             "unaudited": unaudited,
         }
         return HookState(values, arrays)
 
-    def conclude(self, shared_certificates: Mapping[int, Collection[int]] | None = None) -> None:
-        """Add the findings of the completed `audit`, and set its record.
+    def apply_findings(self, findings: Iterable[Finding]) -> None:
+        """Ban devices, evict their cached updates, and extend the run, as the findings require.
 
-        Args:
-            shared_certificates: For each device, all devices that would be banned with it.
+        The findings may come from an earlier process or a replayed run. Those that are new to the
+        auditor are included in its next `AuditRecord`.
         """
-        audit = self.audit
-        self.scale = audit.scale if self.restored_scale is None else self.restored_scale
-        self.restored_scale = None
-
-        self._add_findings_of(audit)
-        for finding in self.findings[self._recorded_count :]:
-            if finding.out and shared_certificates:
-                self.ban_with(finding, shared_certificates.get(finding.device, ()))
-
-        new_findings = tuple(self.findings[self._recorded_count :])
-        self._recorded_count = len(self.findings)
-        audited = tuple(sorted(audit.verdicts))
-        model_digest, reply_digests = audit.digests()
-        audit.record = AuditRecord(
-            audited=audited,
-            findings=new_findings,
-            state_bytes=audit.state_bytes,
-            model_sha256=model_digest,
-            replies_sha256=reply_digests,
-        )
-
-    def _add_findings_of(self, audit: RoundAudit) -> None:
-        round = audit.plan.round
-        for device, (_, verdict) in audit.verdicts.items():
-            if verdict.reason:
-                self._strike(device, round, kind="wrong", reason=verdict.reason)
-            elif any(finding.device == device for finding in self.findings):
-                passed = [*self._passed.get(device, ()), round]
-                self._passed[device] = passed[-self.settings.forgive :]
-
-        for device, wrong_round in audit.first_wrong.items():
-            if device not in self.coordinator.roster.banned:
-                reason = (
-                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
-                )
-                self.add([Finding(device, round, kind="earlier", reason=reason)])
-
-        for device in audit.unanswered:
-            self._strike(
-                device, round, kind="unanswered", reason="it did not send its estimator state"
-            )
-
-    def add(self, findings: Iterable[Finding]) -> None:
-        """Apply findings, which may come from a recorded run. New ones enter the next record."""
         for finding in findings:
             if finding not in self.findings:
                 self.findings.append(finding)
 
+            device = finding.device
             next_round = finding.round + 1
             if finding.out:
-                self.coordinator.handle(
-                    events.Banned(finding.device, finding.description, next_round)
-                )
-            self.coordinator.handle(events.Evicted(finding.device, next_round))
-            # Extend the run after a warning too; otherwise a device could attack near the end and
-            # withhold its state.
-            self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
+                self.coordinator.handle(events.Banned(device, finding.description, next_round))
+                self.debts.close(device)
+            self.coordinator.handle(events.Evicted(device, next_round))
+            # A device can be suspended any number of times, so that must not extend the run.
+            if finding.kind != "unanswered" or finding.out:
+                self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
-        """Ban the devices that share the certificate of a banned device."""
+        """Ban the devices that share the TLS certificate of a banned device."""
         reason = f"it has the same certificate as device {finding.device}"
         others = [device for device in devices if device not in self.coordinator.roster.banned]
-        self.add(Finding(device, finding.round, kind="key", reason=reason) for device in others)
+        self.apply_findings(
+            Finding(device, finding.round, kind="key", reason=reason) for device in others
+        )
 
-    def restart(self, findings: Iterable[Finding]) -> None:
-        """Add a server's findings from before its restart, which may postdate its checkpoint."""
-        self.add(findings)
-        if self._last_model is not None:  # the server no longer knows which devices lost this model
+    def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
+        """Continue with a server's findings and debts, which may be newer than its checkpoint."""
+        self.apply_findings(findings)
+        for debt in debts:
+            self.debts.add(debt)
+
+        # The server no longer knows which devices have lost the previous model, so all may have.
+        if self._last_model is not None:
             self.committed = dict.fromkeys(self.committed, (EMPTY_DIGEST,))
 
-    def case(self, device: int, sent: SentReply) -> Case:
+    def case_of(self, device: int, sent: SentReply) -> Case:
         """A reply in the open round, together with the server's knowledge of the device's state."""
         replies = self.replies
         assignment = replies.plan_of(device).assignment_for([device])
         steps = replies.cohort.steps.get(device, 0)
         assignment = assignment.with_steps([steps], self.method.local.settings.steps)
-        case = Case(device, assignment, sent, known={})
+        stateless = Case(device, assignment, sent, known={})
         if not replies.has_state(device):
-            return case
+            return stateless
 
         replicated = self.method.estimator.replicated
-        case = replace(case, known={name: replies.states[device][name] for name in replicated})
+        case = replace(stateless, known={name: replies.states[device][name] for name in replicated})
         if self._last_model is None:
             return case
 
-        # With Byz-VR-MARINA, a device that has lost the last model compresses zeros.
+        # With Byz-VR-MARINA, a device that has lost the previous model compresses zeros. Such a
+        # reply is audited without that model.
         was_recovered = device in replies.cohort.recovered
         may_lack_model = was_recovered or EMPTY_DIGEST in self.committed.get(device, ())
         if may_lack_model:
@@ -395,42 +418,114 @@ class Auditor(RoundHook):
                     return case
         return replace(case, known={LAST_MODEL: self._last_model})
 
-    def _strike(
-        self, device: int, round: int, kind: Literal["wrong", "unanswered"], reason: str
-    ) -> None:
-        """Add a finding, which bans the device if it reaches the limit for this kind of strike."""
-        earlier = [finding for finding in self.findings if finding.device == device]
-        if any(finding.round == round for finding in earlier):  # the round is being repeated
+    def _is_last_round(self) -> bool:
+        """Return True if the run ends with the closed round, unless a new finding extends it."""
+        return self.audit.plan.round + 1 >= self.rounds
+
+    def _conclude(self, audit: RoundAudit) -> None:
+        """Apply the findings of a completed audit, and set its record."""
+        self.scale = audit.scale if self.restored_scale is None else self.restored_scale
+        self.restored_scale = None
+        audited = tuple(sorted(audit.verdicts))  # only replies that this round could sample
+
+        for device, debt in list(self.debts.open.items()):
+            if debt.verdict is not None:
+                audit.verdicts[device] = debt.case, debt.verdict
+                self.debts.close(device)
+        self._add_wrong_replies(audit)
+        own_bans = [finding for finding in self.findings[self._recorded_count :] if finding.out]
+        for finding in own_bans:
+            self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
+        self._add_debts(audit)
+
+        model_digest, reply_digests = audit.digests()
+        audit.record = AuditRecord(
+            audited=audited,
+            findings=tuple(self.findings[self._recorded_count :]),
+            state_bytes=audit.state_bytes + self.debts.state_bytes,
+            model_sha256=model_digest,
+            replies_sha256=reply_digests,
+            suspended=tuple(sorted(self.debts.open)),
+        )
+        self._recorded_count = len(self.findings)
+        self.debts.state_bytes = 0
+
+    def _add_wrong_replies(self, audit: RoundAudit) -> None:
+        round = audit.plan.round
+        for device, (_, verdict) in audit.verdicts.items():
+            if verdict.reason:
+                self._strike(device, round, verdict.reason)
+
+        for device, wrong_round in audit.first_wrong_round.items():
+            if device not in self.coordinator.roster.banned:
+                reason = (
+                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+                )
+                self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
+
+    def _strike(self, device: int, round: int, reason: str) -> None:
+        """Record a wrong reply, which bans the device if it reaches [audit] strikes."""
+        own = [finding for finding in self.findings if finding.device == device]
+        strike_rounds = [finding.round for finding in own if finding.kind == "wrong"]
+        is_repeated_round = round in strike_rounds  # after a restart of the server
+        if is_repeated_round:
             return
 
-        # Strikes do not expire with time, because a rarely drawn device could then withhold its
-        # state forever. Only passed audits clear them.
-        passed = self._passed.get(device, [])
-        if kind == "unanswered" and len(passed) == self.settings.forgive:
-            # Strikes that have extended the run stay, or a device could extend it forever.
-            closing_start = self.planned_rounds + self.discarded - self.settings.closing
-            last_cleared_round = min(passed[0], closing_start - 1)
-            earlier = [finding for finding in earlier if finding.round > last_cleared_round]
-
-        count = 1 + sum(1 for finding in earlier if finding.kind == kind)
-        limit = self.settings.strikes if kind == "wrong" else self.settings.unanswered
+        count = len(strike_rounds) + 1
+        limit = self.settings.strikes
         if limit > 1:
             reason += f" ({count} of {limit} times)"
-        self.add([Finding(device, round, kind=kind, reason=reason, out=count >= limit)])
+        finding = Finding(device, round, kind="wrong", reason=reason, out=count >= limit)
+        self.apply_findings([finding])
+
+    def _add_debts(self, audit: RoundAudit) -> None:
+        """Suspend the devices whose states are missing. After the last round, debts are overdue."""
+        round = audit.plan.round
+        for case, cause in audit.undelivered:
+            if case.device not in self.coordinator.roster.banned:
+                self.debts.add(Debt(case, round, scale=audit.scale))
+                self._note_suspension(case.device, round, cause)
+
+        if self._is_last_round():
+            reason = f"{_OWES_STATE} at the end of the run"
+            self.apply_findings(
+                Finding(device, round, kind="overdue", reason=reason, out=False)
+                for device in self.debts.not_yet_overdue()
+            )
+
+    def _note_suspension(self, device: int, round: int, cause: str) -> None:
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "unanswered"):
+                return
+        reason = f"{_OWES_STATE} ({cause})"
+        self.apply_findings([Finding(device, round, kind="unanswered", reason=reason, out=False)])
 
     def _update_commitments(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
         """Record the states from which each device may continue."""
         replies = self.replies
         committed = dict(self.committed)
         for device in replies.recovered_devices():
-            last_committed = committed.get(device, ())[:1]
+            after_last_reply = committed.get(device, ())[:1]  # drops an earlier replacement
             replacement = state_digest(replies.recovered_state(device))
-            committed[device] = (*last_committed, replacement)
+            committed[device] = (*after_last_reply, replacement)
 
-        for device, accepted in state.last_accepted.items():
-            was_just_accepted = accepted.next_round == state.round
-            if was_just_accepted:
-                committed[device] = (sent[device].after,)
-                if self.method.estimator.uses_last_model and not self.has_commitments:
-                    self._last_model = replies.plan.model
+        just_accepted = [
+            device
+            for device, accepted in state.last_accepted.items()
+            if accepted.next_round == state.round
+        ]
+        for device in just_accepted:
+            committed[device] = (sent[device].after,)
         self.committed = committed
+
+        # Devices adopt a model as their previous one only if the round made a step.
+        if just_accepted and self.method.estimator.uses_last_model and not self.has_commitments:
+            self._last_model = replies.plan.model
+
+
+def _seeded_generators(seed: int) -> Callable[[int], Generator]:
+    """A function that returns the random generator of each round, as determined by the seed."""
+    key = rng.run_generator(seed, rng.RandomStream.AUDIT).bytes(16)
+    generator = rng.device_generator(key, rng.Purpose.SAMPLING, 0)
+    return partial(rng.restart, generator, key, rng.Purpose.SAMPLING)

@@ -7,7 +7,7 @@ Otherwise a device could invent a state that explains any reply.
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from comlad.audit._settings import COMMITMENT_BYTES
 from comlad.coding import Coding
 from comlad.compression import Buffer
-from comlad.coordinator import Cohort
+from comlad.coordinator import Cohort, DeviceStatus
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
 from comlad.method import Extras
@@ -31,13 +31,14 @@ from comlad.rounds import (
     Payloads,
     Plans,
     RoundPlan,
+    StateRequest,
     array_digest,
 )
 
 EMPTY_DIGEST = sha256().digest()  # the digest of a state without vectors
 DIGEST_BYTES = len(EMPTY_DIGEST)
-# The states before and after two replies. The audit of a round ends before the next round closes.
-_KEPT_STATES = 4
+
+_ByDigest = dict[bytes, StateVectors]  # usually the states before and after one reply
 
 
 class SentReply(NamedTuple):
@@ -83,9 +84,9 @@ class RawReplies:
 
     @property
     def sent(self) -> dict[int, SentReply]:
-        """The replies of all devices that are not excluded."""
-        excluded = self.cohort.excluded
-        return {device: reply for device, reply in self._sent.items() if device not in excluded}
+        """The replies of all devices that are neither excluded nor suspended."""
+        ignored = self.cohort.excluded | self.cohort.having(DeviceStatus.SUSPENDED)
+        return {device: reply for device, reply in self._sent.items() if device not in ignored}
 
     def add(self, device: int, values: Buffer, indices: bytes) -> bytes:
         """Keep a reply, and return its index bytes without the commitment at their end.
@@ -140,12 +141,43 @@ class RawReplies:
         return private_state(self.estimator, state)
 
 
+@dataclass(eq=False)
+class _KeptStates:
+    """The private states of one device that an audit may ask for."""
+
+    # The audit of a round ends before the next round closes, unless it suspends the device.
+    recent: deque[_ByDigest] = field(default_factory=lambda: deque(maxlen=2))
+    # A suspended device that shares a process keeps replying. None of those replies is accepted,
+    # so these two stay until the device is reinstated.
+    last_accepted: _ByDigest = field(default_factory=dict)
+    requested: _ByDigest = field(default_factory=dict)
+
+    last_digest: bytes = EMPTY_DIGEST  # of the state after the last reply
+    last_state: StateVectors = field(default_factory=dict)
+
+    def add_reply(self, before: StateVectors, after: StateVectors) -> bytes:
+        """Keep the states before and after a reply, and return their concatenated digests."""
+        # A reply usually starts from the state after the previous one, which is already hashed.
+        is_hashed = _is_same_state(before, self.last_state)
+        digest_before = self.last_digest if is_hashed else state_digest(before)
+        digest_after = state_digest(after)
+
+        was_accepted = digest_before == self.last_digest
+        if self.recent and was_accepted:
+            self.last_accepted = self.recent[-1]
+            self.requested = {}
+        self.recent.append({digest_before: before, digest_after: after})
+        self.last_digest = digest_after
+        self.last_state = after
+        return digest_before + digest_after
+
+
 class CommittedStates:
     """The device's half of audits: appends commitments to payloads, and keeps the states."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
-        self._kept: dict[int, deque[tuple[bytes, StateVectors]]] = {}
+        self._kept: dict[int, _KeptStates] = {}  # by device id
 
     def __call__(
         self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
@@ -155,32 +187,42 @@ class CommittedStates:
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
             if payload is None:
                 continue
-            digest_before = self._keep(device, before)
-            digest_after = self._keep(device, after)
-            index_bytes = payload.index_bytes + digest_before + digest_after
-            committed[slot] = replace(payload, index_bytes=index_bytes)
+            kept = self._kept.setdefault(device, _KeptStates())
+            commitment = kept.add_reply(
+                before=private_state(self._estimator, before.get(device, NO_STATE).estimator),
+                after=private_state(self._estimator, after.get(device, NO_STATE).estimator),
+            )
+            committed[slot] = replace(payload, index_bytes=payload.index_bytes + commitment)
         return committed
 
     def find(self, device: int, digest: bytes) -> StateVectors | None:
-        """The private state with this digest; None if it is no longer kept."""
-        states_by_digest = dict(self._kept.get(device, ()))
-        return states_by_digest.get(digest)
+        """The private state with this digest; None if it is no longer kept.
 
-    def _keep(self, device: int, states: DeviceStates) -> bytes:
-        """Keep a device's private state for later audits, and return its digest."""
-        state = private_state(self._estimator, states.get(device, NO_STATE).estimator)
-        kept = self._kept.setdefault(device, deque(maxlen=_KEPT_STATES))
+        Both states of the audited reply are then kept until another reply has been accepted.
+        """
+        kept = self._kept.get(device)
+        if kept is None:
+            return None
+        # Newest first: an audit begins with the state before a reply, which also ends the last one.
+        for states in (kept.requested, *reversed(kept.recent), kept.last_accepted):
+            if digest in states:
+                kept.requested = states
+                return states[digest]
+        return None
 
-        # A round usually starts from the state after the previous round, which is already hashed.
-        last_digest, last_state = kept[-1] if kept else (EMPTY_DIGEST, {})
-        has_same_names = state.keys() == last_state.keys()
-        if has_same_names and all(state[name] is last_state[name] for name in state):
-            digest = last_digest
-        else:
-            digest = state_digest(state)
+    def restore(self, device: int, states: Iterable[StateVectors]) -> None:
+        """Let `find` return these whole estimator states, which an earlier process has saved."""
+        restored = {}
+        for state in states:
+            private = private_state(self._estimator, state)
+            restored[state_digest(private)] = private
+        if restored:
+            self._kept.setdefault(device, _KeptStates()).requested = restored
 
-        kept.append((digest, state))
-        return digest
+
+def _is_same_state(state: StateVectors, other: StateVectors) -> bool:
+    """Return True if two states consist of the same array objects."""
+    return state.keys() == other.keys() and all(state[name] is other[name] for name in state)
 
 
 def private_state(estimator: Estimator, state: StateVectors) -> StateVectors:
@@ -207,6 +249,28 @@ class Case:
     known: StateVectors  # the server's copy of a part of the device's state before the round
     before: StateVectors | None = None  # the private state before the round, once it is uploaded
     after: StateVectors | None = None  # the private state after it, if that was needed
+
+    def next_request(self) -> StateRequest | None:
+        """The upload that the audit needs next: the state before the reply, then the one after it.
+
+        Returns None if the method has no private state, or if that state has no vectors.
+        """
+        digest = self._next_digest()
+        if not digest or digest == EMPTY_DIGEST:
+            return None
+        return StateRequest(self.device, digest)
+
+    def with_next_state(self, uploaded: StateVectors) -> "Case":
+        """Add the state from `next_request`; pass an empty state if there was no request."""
+        has_commitment = bool(self._next_digest())
+        if not has_commitment:
+            return self
+        if self.before is None:
+            return replace(self, before=uploaded)
+        return replace(self, after=uploaded)
+
+    def _next_digest(self) -> bytes:
+        return self.sent.before if self.before is None else self.sent.after
 
     def has_committed_states(self) -> bool:
         """Return True if the uploaded states match the digests in the reply."""

@@ -44,7 +44,7 @@ class KeptReplies:
 
         reasons = {}
         for device in sorted(replies.cohort.accepted):
-            case = self._auditor.case(device, sent[device])
+            case = self._auditor.case_of(device, sent[device])
             if self._has_commitments:
                 case = self._advance_state(case)
             if not is_drawn:

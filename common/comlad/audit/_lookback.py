@@ -1,10 +1,12 @@
 """Lookback: catch a device that forged its private state in a round without an audit.
 
-After one forged momentum, every later reply is harmful, but passes its audit because it follows
-from that state. A reply that is far from the aggregate therefore makes the server recompute all of
-the device's replies from the rollback history. So does a state that was withheld in the previous
-round, because a device could otherwise trade a failed audit for a warning. Suspicion alone never
-accuses a device. A later lookback continues where the previous one ended.
+A device can forge its private state once, for example its momentum. Every later reply is then
+harmful, but passes its audit because it follows from the forged state. The server therefore
+recomputes all of a suspicious device's replies from the rollback history, which needs no upload.
+
+A device is suspicious if its reply is far from the aggregate, or if the previous round found a
+fault without banning it: a device must not escape by withholding its state. A device is banned only
+if a recomputed reply differs. A later lookback continues where the previous one ended.
 """
 
 from collections.abc import Mapping
@@ -16,11 +18,19 @@ from comlad.audit._comparison import rounds_alike
 from comlad.audit._rollback import HonestStates, Rollback
 from comlad.rounds import Arithmetic, HookState, RoundHook, ServerState, describe_build
 
+# Saved instead of the server's build after an upgrade. It equals no build, so lookbacks stay off.
+_MIXED_BUILDS = "mixed"
+
 
 class Lookback(RoundHook):
-    """Adds the recomputation of earlier replies to the audit of a round. It must follow `auditor`.
+    """Adds the recomputation of earlier replies to the audits of a round.
 
-    Only exact bytes can be compared, so devices that round differently are exempt.
+    Only exact bytes can be compared, so devices with different floating-point results are exempt.
+
+    Args:
+        auditor: The run's auditor. It must precede this hook in the list of hooks.
+        rollback: The hook that keeps the history.
+        saved: The result of `state` in a checkpoint; None for a new run.
     """
 
     name = "lookback"
@@ -30,18 +40,21 @@ class Lookback(RoundHook):
         self._rollback = rollback
         build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        earlier_build = saved.values["build"] if saved else build
-        earlier = Arithmetic(build=earlier_build)
+        earlier = Arithmetic(build=saved.values["build"] if saved else build)
         self._is_enabled = rounds_alike(auditor.method, earlier, build, is_match=False)
-        self._build = build if self._is_enabled else "mixed"
-        # By device id, the history position where its next lookback starts, and its states there.
+        self._build = build if self._is_enabled else _MIXED_BUILDS
+        # Maps a device id to the history position at which its next lookback starts, together
+        # with the states that an honest device can have at that position.
         self._verified: dict[int, tuple[int, HonestStates]] = {}
 
     def closing(self) -> bool:
+        """Return True if distances are needed to find outliers."""
         return self._is_enabled
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        if self._rollback.last is not None:  # the search may have truncated the history
+        """Add a lookback for each suspicious device to the auditor's audit of this round."""
+        may_have_rolled_back = self._rollback.last_search is not None
+        if may_have_rolled_back:  # the history may be shorter, and this round discarded
             self._verified = {}
             distances = {}
         if not self._is_enabled:
@@ -50,13 +63,15 @@ class Lookback(RoundHook):
         auditor = self._auditor
         suspects: set[int] = set()
         if distances:
-            limit = auditor.settings.lookback * median(distances.values())
+            outlier_factor = auditor.settings.lookback
+            limit = outlier_factor * median(distances.values())
             # Not `>=`, because a NaN distance is suspicious too.
             suspects = {device for device, distance in distances.items() if not distance < limit}
 
-        previous_round = state.round - 2  # `state.round` follows the round that has just closed
+        closed_round = auditor.audit.plan.round
         for finding in auditor.findings:
-            if finding.round == previous_round and not finding.out:
+            is_ban = finding.out
+            if finding.round == closed_round - 1 and not is_ban:
                 suspects.add(finding.device)
 
         for device in suspects - auditor.heterogeneous:

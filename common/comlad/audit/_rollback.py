@@ -3,7 +3,8 @@
 When an audit excludes a device, the server recomputes that device's accepted replies from the first
 round on, and restores the model from before the first one whose bytes differ. A reply that it
 cannot check counts as wrong, so a short history or different rounding costs rounds, but never
-leaves a wrong update in the model. Each device is searched once, and forces at most one rollback.
+leaves a wrong update in the model. A device that still owes an audit its state when the run ends
+is searched in the same way (see `_debts`). Each device forces at most two rollbacks.
 
 Round numbers never go back. The round after the audit ends with the restored model instead of a
 step, and the run is extended by the discarded rounds. Repeated rounds thus have new tasks and new
@@ -14,6 +15,7 @@ its earlier state and learning rate back. All other state starts empty, as in ro
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from math import prod
 from typing import Any, NamedTuple
@@ -29,7 +31,9 @@ from comlad.estimators import StateVectors, Vector
 from comlad.method import Extras
 from comlad.rng import device_key
 from comlad.rounds import (
+    Announce,
     Assignment,
+    Compute,
     DeviceGroup,
     HookState,
     LastAccepted,
@@ -37,10 +41,11 @@ from comlad.rounds import (
     RoundHook,
     RoundPlan,
     ServerState,
+    Work,
     plan_round,
     run_devices,
 )
-from comlad.runs import RollbackRecord
+from comlad.runs import Finding, RollbackRecord
 
 _STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
 _LENGTH_BYTES = 4
@@ -71,18 +76,21 @@ class Rollback(RoundHook):
     def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
         self._auditor = auditor
         self._method = auditor.method
-        values, arrays = saved or HookState({"searched": (), "unchecked": ()}, {})
+        values, arrays = saved or HookState({"searched_in": (), "unchecked": ()}, {})
         max_bytes = int(auditor.settings.history_mb * 1e6)
         self.history = History(max_bytes, arrays.get("history"))
-        self._searched: set[int] = set(values["searched"])
+        # Maps a device id to the round of its last search.
+        self._searched_in: dict[int, int] = dict(values.get("searched_in", ()))
+        for device in values.get("searched", ()):  # older checkpoints list only the devices
+            self._searched_in[device] = auditor.start_round
         # The devices with an accepted reply in a round that did not fit into the history.
         self._unchecked: set[int] = set(values["unchecked"])
 
         # The result of a search in the open round, and the history entry to restore, if any.
         self._search_record: RollbackRecord | None = None
         self._restore_position: int | None = None
-        self.last: RollbackRecord | None = None  # of the last closed round, if it had a search
-        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded)
+        self.last_search: RollbackRecord | None = None  # None unless the last closed round had one
+        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded_at_start)
 
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
@@ -90,40 +98,58 @@ class Rollback(RoundHook):
         self._before = state
         return plan
 
-    @property
-    def suspects(self) -> list[int]:
-        """The devices that were excluded before the open round, and have not been searched yet."""
-        open_round = self._before.round
-        excluded = set()
+    def work_before_close(self) -> Iterator[Work]:
+        """Search for wrong updates one reply at a time, so that the run can be stopped."""
+        devices = self._suspects()
+        if not devices:
+            return
+        yield Announce("searching", {"devices": devices})
+        steps = self._search()
+        while self._search_record is None:
+            yield Compute(partial(next, steps, None), is_long=True)
+
+    def work_after_close(self) -> Iterator[Work]:
+        record = self.last_search
+        if record is not None:
+            yield Announce("rollback", {**record._asdict(), "reason": record.sentence})
+
+    def _unsearched_findings(self) -> list[Finding]:
+        """The bans and overdue debts from before the open round that no search has covered."""
+        findings = []
         for finding in self._auditor.findings:
-            if finding.out and finding.round < open_round:
-                excluded.add(finding.device)
-        return sorted(excluded - self._searched)
+            needs_search = finding.out or finding.kind == "overdue"
+            last_search_round = self._searched_in.get(finding.device, 0)
+            if needs_search and last_search_round <= finding.round < self._before.round:
+                findings.append(finding)
+        return findings
 
-    def search(self) -> Iterator[bool]:
-        """Find the first wrong reply of the `suspects`, and yield True after each recomputation.
+    def _suspects(self) -> list[int]:
+        return sorted({finding.device for finding in self._unsearched_findings()})
 
-        A server calls this before it closes a round, so that it can run the steps in a thread.
-        """
-        devices = self.suspects
+    def _search(self) -> Iterator[None]:
+        """Find the first wrong reply of the suspects, and yield after each recomputation."""
+        devices = self._suspects()
         if not devices:
             return
 
+        # A device that only owes a state may be honest, and may have recovered from crashes.
+        allows_recovery = not any(finding.out for finding in self._unsearched_findings())
+        states: dict[int, HonestStates] = {device: {} for device in devices}
         recomputed_count = 0
         position = None
-        for reply in self.recompute({device: {} for device in devices}):
+        for reply in self.recompute(states, allows_recovery=allows_recovery):
             recomputed_count += 1
             if reply.is_wrong:
                 position = reply.position
                 break
-            yield True
+            yield
 
         found_wrong_reply = position is not None
         has_unchecked_replies = not self._unchecked.isdisjoint(devices)
         if has_unchecked_replies and not found_wrong_reply:
             position = max(len(self.history) - 1, 0)
 
-        self._searched.update(devices)
+        self._searched_in.update(dict.fromkeys(devices, self._before.round))
         self._search_record = RollbackRecord(
             round=self._before.round,
             devices=devices,
@@ -134,9 +160,9 @@ class Rollback(RoundHook):
 
     def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
         """Roll back if a search requires it; otherwise add the closing round to the history."""
-        for _ in self.search():  # does nothing if the server has already run the search
+        for _ in self._search():  # does nothing if `work_before_close` has run the search
             pass
-        self.last = self._search_record
+        self.last_search = self._search_record
         position = self._restore_position
         self._search_record = None
         self._restore_position = None
@@ -172,9 +198,11 @@ class Rollback(RoundHook):
         auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
         auditor.coordinator.handle(events.RolledBack())
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + total_discarded)
-        assert self.last is not None
+        assert self.last_search is not None
         newly_discarded = total_discarded - state.discarded
-        self.last = self.last._replace(restored=restored_round, discarded=newly_discarded)
+        self.last_search = self.last_search._replace(
+            restored=restored_round, discarded=newly_discarded
+        )
 
         step_state = {}
         for name, array in entry.items():
@@ -187,10 +215,13 @@ class Rollback(RoundHook):
         )
 
     def record(self) -> Mapping[str, Any]:
-        return {"rollback": self.last}
+        return {"rollback": self.last_search}
 
     def state(self) -> HookState:
-        values = {"searched": sorted(self._searched), "unchecked": sorted(self._unchecked)}
+        values = {
+            "searched_in": sorted(self._searched_in.items()),
+            "unchecked": sorted(self._unchecked),
+        }
         return HookState(values, {"history": self.history.data})
 
     def _entry(self, before: ServerState) -> Arrays:

@@ -37,8 +37,6 @@ class Audit(Validated):
         by_distance: The fraction of audits that select a reply with a probability proportional to
             its squared distance from the aggregate. The remaining audits select uniformly.
         strikes: The number of wrong replies after which a device is banned.
-        unanswered: A device is banned after it ignores this many requests for its private state.
-        forgive: An ignored request is forgiven once the device has passed this many later audits.
         heterogeneous: The ids of the devices whose floating-point results may differ from the
             server's. Audits grant them a tolerance, which an attacker can exploit. If unset, any
             device can request a tolerance, but only in float64 runs where it is negligible.
@@ -62,8 +60,6 @@ class Audit(Validated):
     alert: NonNegativeInt | None = None
     by_distance: float = 0.5
     strikes: PositiveInt = 1
-    unanswered: PositiveInt = 3
-    forgive: PositiveInt = 5
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True

@@ -126,6 +126,10 @@ def _advice_by_alias(
             aliases["key"], what=what, name=name, known=known, table=table, settings=settings
         )
     if what == "key":
+        for removed in aliases["removed"]:
+            if removed["table"] == table:
+                for old in removed["old"]:
+                    advice[_normalized(old)] = f"delete it, because {removed['reason']}"
         return advice
 
     for alias in aliases.get(what, ()):

@@ -7,6 +7,7 @@ from typing import Any, cast
 import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
+from comlad.audit import CommittedStates, needs_commitments
 from comlad.coding import possible_subsets
 from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.datasets import select_subsets, weights_by_samples
@@ -126,6 +127,11 @@ class Prepared(Loaded):
         for feature in self.features:
             hooks.extend(feature.hooks(self.method, coordinator, start, saved))
         return hooks
+
+    def committed_states(self) -> CommittedStates | None:
+        if self.experiment.audit is None or not needs_commitments(self.method.state):
+            return None
+        return CommittedStates(self.method.estimator)
 
     def device_group(self) -> DeviceGroup:
         experiment = self.experiment

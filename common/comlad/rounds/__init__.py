@@ -31,7 +31,15 @@ from comlad.rounds._devices import (
     byzantine_devices,
     process_groups,
 )
-from comlad.rounds._hooks import HookState, RoundHook
+from comlad.rounds._hooks import (
+    Announce,
+    Compute,
+    FetchStates,
+    HookState,
+    RoundHook,
+    StateRequest,
+    Work,
+)
 from comlad.rounds._plan import (
     Assignment,
     CachedUpdate,
@@ -55,16 +63,19 @@ from comlad.rounds._states import (
 
 __all__ = [
     "NO_STATE",
+    "Announce",
     "Arithmetic",
     "ArithmeticProbe",
     "Assignment",
     "AttackOptions",
     "AttackTarget",
     "CachedUpdate",
+    "Compute",
     "DeviceGroup",
     "DeviceRound",
     "DeviceState",
     "DeviceStates",
+    "FetchStates",
     "HookState",
     "LastAccepted",
     "Outcome",
@@ -76,7 +87,9 @@ __all__ = [
     "Secrets",
     "ServerState",
     "StateHistory",
+    "StateRequest",
     "UpdateCache",
+    "Work",
     "array_digest",
     "byzantine_devices",
     "close_round",

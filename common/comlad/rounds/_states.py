@@ -138,6 +138,10 @@ class StateHistory:
         """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
         self._recovered[device] = (accepted, state)
 
+    def estimator_states(self, device: int) -> list[StateVectors]:
+        """All kept estimator states of a device, from the oldest to the newest."""
+        return [entry.state.estimator for entry in self._entries.get(device, {}).values()]
+
     def forget_recovered(self) -> None:
         """Drop the unused replacements, because a restarted server may have no record of them."""
         self._recovered.clear()

@@ -42,27 +42,31 @@ _OPTIONAL = ("decode_failed", "stops_early", "sites", "framing", "replies", "pha
 
 # The current name of each former key of rounds.jsonl and summary.json.
 _RENAMED_KEYS = {"unlike": "mismatched_builds"}
+# The verb for each kind of finding that suspends a device.
+_WITHOUT_BAN = {"unanswered": "suspended", "overdue": "still suspended"}
 
 
 class Finding(NamedTuple):
-    """A failed audit of a device's reply in a round."""
+    """A failed audit of a device's reply in a round, or an audit that could not be completed."""
 
     device: int
     round: int
     # "wrong": the reply differs from the recomputed one.
     # "earlier": a lookback found a wrong reply.
-    # "unanswered": the device did not send its estimator state.
+    # "unanswered": the device did not send its estimator state, and was suspended.
+    # "overdue": the device still owed that state after the last round.
     # "key": the device shares its key with an excluded device.
-    kind: Literal["wrong", "earlier", "unanswered", "key"]
+    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
     reason: str
-    out: bool = True  # the device is excluded from the run as a result
+    out: bool = True  # the device is banned from the run as a result
 
     @property
     def description(self) -> str:
         """The consequence, round and reason: "caught in round 7: its reply …"."""
-        if not self.out:
-            return f"warned in round {self.round}: {self.reason}"
-        verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
+        if self.out:
+            verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
+        else:
+            verb = _WITHOUT_BAN.get(self.kind, "warned")
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property
@@ -79,11 +83,14 @@ class AuditRecord:
     state_bytes: int  # the size of the estimator states that devices sent for the audits
     model_sha256: str  # of x_t as it was sent
     replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
+    suspended: tuple[int, ...] = ()  # the devices that owe a state after these audits
 
     def to_json(self) -> dict[str, Any]:
         line: dict[str, Any] = {"audited": list(self.audited)}
         if self.findings:
             line["caught"] = [finding._asdict() for finding in self.findings]
+        if self.suspended:
+            line["suspended"] = list(self.suspended)
         if self.state_bytes:
             line["state_bytes"] = self.state_bytes
         line["sha256"] = {"model": self.model_sha256, "replies": list(self.replies_sha256)}
@@ -102,6 +109,7 @@ class AuditRecord:
             state_bytes=line.get("state_bytes", 0),
             model_sha256=digests["model"],
             replies_sha256=tuple(digests["replies"]),
+            suspended=tuple(line.get("suspended", ())),
         )
 
 

@@ -61,6 +61,7 @@ class Totals:
         self.audited = 0  # the number of recomputed replies
         self.state_bytes = 0  # as in `AuditRecord`
         self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
+        self.suspended: list[int] = []  # as in the last `AuditRecord`
         self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
         self.updates = 0  # the replies that devices computed while they were not excluded
         # As `RoundRecord.replies`, for each device's last measured reply.
@@ -186,13 +187,16 @@ class Totals:
         """The key `audit` of summary.json; `load` is the number of subsets in an update."""
         searched = sum(rollback["recomputed"] for rollback in self.rollbacks)
         updates = {"devices": self.updates, "audits": self.audited, "rollbacks": searched}
-        return {
+        summary = {
             "replies": self.audited,
             "state_bytes": self.state_bytes,
             "caught": self.findings,
             "rollbacks": self.rollbacks,
             "subset_gradients": {name: load * count for name, count in updates.items()},
         }
+        if self.suspended:
+            summary["suspended"] = self.suspended
+        return summary
 
     def to_json(self) -> str:
         """All attributes as JSON text, for a checkpoint."""
@@ -223,6 +227,7 @@ class Totals:
         if audit is not None:
             self.audited += len(audit.audited)
             self.state_bytes += audit.state_bytes
+            self.suspended = list(audit.suspended)
             self.findings += [finding._asdict() for finding in audit.findings]
 
         rollback = record.participation.rollback
@@ -367,7 +372,26 @@ def describe_audits(summary: Mapping[str, Any]) -> list[str]:
         f"{sum(gradients.values()):,} subset gradients in total: {gradients['devices']:,} on "
         f"devices, {gradients['audits']:,} for audits, {gradients['rollbacks']:,} for rollbacks"
     )
-    return [overview, cost, *_describe_events(findings, rollbacks)]
+    lines = [overview, cost, *_describe_events(findings, rollbacks)]
+    suspended = audit.get("suspended", ())
+    for device in suspended:
+        lines.append(_describe_suspension(device, findings, rollbacks))
+    return lines
+
+
+def _describe_suspension(
+    device: int, findings: list[Finding], rollbacks: list[RollbackRecord]
+) -> str:
+    """Say whether a device that still owes its state may have left wrong updates in the model."""
+    suspended_in = max(
+        (each.round for each in findings if each.device == device and each.kind == "unanswered"),
+        default=0,
+    )
+    was_searched = any(device in each.devices and each.round > suspended_in for each in rollbacks)
+    sentence = f"device {device} remains suspended, because it owes an audit its state"
+    if was_searched:
+        return f"{sentence}; the model has no unverified update from it"
+    return f"{sentence}; the model may contain wrong updates from it"
 
 
 def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:

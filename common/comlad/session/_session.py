@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from comlad.audit import CommittedStates
 from comlad.coordinator import Coordinator
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
@@ -81,6 +82,9 @@ class Job(Protocol):
 
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
+
+    def committed_states(self) -> CommittedStates | None:
+        """Create the devices' store of the states that hooks may fetch; None if none may."""
 
     def initial_model(self) -> Vector:
         """x_0, shape (Q,)."""
@@ -470,7 +474,7 @@ class Session:
     def _capture(
         self, state: ServerState, samples: Mapping[int, int], absent: _Ids = ()
     ) -> _Recorded:
-        hooks = {hook.name: hook.state() for hook in self.hooks}
+        hooks = {hook.name: hook.state() for hook in self.hooks if hook.name}
         return _Recorded(
             state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
         )

@@ -3,14 +3,12 @@
 The model is bit-identical to that of a networked run, and the same message bytes are counted.
 """
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from comlad.audit import Auditor, CommittedStates
 from comlad.coordinator import Process, events
 from comlad.method import SentModel
-from comlad.rounds import RoundPlan, process_groups
+from comlad.rounds import Compute, FetchStates, RoundPlan, Work, process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, RecordedArrivals
 from comlad.session._clock import SimulatedClock
@@ -73,15 +71,13 @@ class Simulation:
             arrivals = SimulatedClock(fleet, self._processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
 
-        hooks = self.session.hooks
-        self.auditor = next((hook for hook in hooks if isinstance(hook, Auditor)), None)
-        commits = self.auditor is not None and self.auditor.has_commitments
+        attackers = frozenset() if coordinator.devices.redraw else frozenset(chain(*byzantine))
         self._devices = SimulatedDevices(
             group=job.device_group(),
             coordinator=coordinator,
-            attackers=frozenset(() if coordinator.devices.redraw else chain(*byzantine)),
+            attackers=attackers,
             states={} if snapshot is None else snapshot.device_states(),
-            committed=CommittedStates(job.method.estimator) if commits else None,
+            committed=job.committed_states(),
             observe=observe,
             local_steps=self.arrivals.local_steps,
         )
@@ -105,6 +101,9 @@ class Simulation:
         extras = recorded.extras if source.is_replay else None
         opened = session.open_round(recorded.participants, extras)
         actions = source.broadcast(opened, coordinator)
+        if source.is_replay:
+            for hook in session.hooks:
+                hook.replay(recorded)
         self._claim_samples(opened, recorded)
         self._devices.open(opened, recorded)
         updates = simulate_updates(self._devices, opened, recorded, is_replay=source.is_replay)
@@ -122,11 +121,11 @@ class Simulation:
         source.exchange(network, network.send(actions))
         network.finish()
 
-        if self.auditor is not None:
-            self.auditor.forced = recorded.audit.audited if recorded.audit else None
+        for hook in session.hooks:
+            self._perform(hook.work_before_close(), opened.byte_count)
         closed = session.close_round(opened)
-        if self.auditor is not None:
-            self._audit(self.auditor, opened.byte_count, recorded)
+        for hook in session.hooks:
+            self._perform(hook.work_after_close(), opened.byte_count)
         updates.close(closed.state, closed.pending)
         return closed
 
@@ -166,28 +165,29 @@ class Simulation:
         opened.samples = samples
         self.session.coordinator.handle(events.Claimed(samples))
 
-    def _audit(self, auditor: Auditor, byte_count: ByteCount, recorded: Participation) -> None:
-        """Complete the audits of a round before it is recorded, and count their bytes."""
-        audit = auditor.audit
+    def _perform(self, work: Iterable[Work], byte_count: ByteCount) -> None:
+        """Do the work of a hook at once. Announcements are dropped, because records repeat them."""
+        for item in work:
+            if isinstance(item, FetchStates):
+                self._fetch_states(item, byte_count)
+            elif isinstance(item, Compute):
+                item.function()
+
+    def _fetch_states(self, fetch: FetchStates, byte_count: ByteCount) -> None:
+        """Take states from the simulated devices, and count the messages that would carry them."""
         committed = self._devices.committed
-        while not audit.is_complete:
-            states = {}
-            for request in audit.wanted():
-                assert committed is not None
-                device = request.device
-                stream = self._process_of[request.device]
-                states[device] = committed.find(*request)
-                asked = encode_state_request(request)
-                count_state_message(byte_count, Direction.DOWN, stream, device, asked)
-                for chunk in state_chunks(request, states[device]):
-                    count_state_message(byte_count, Direction.UP, stream, device, chunk)
-            audit.compute(states)
-        if recorded.audit is None:
-            auditor.conclude()
-        else:  # the findings of the recorded run replace those of this one
-            auditor.add(recorded.audit.findings)
-            model, replies = audit.digests()
-            audit.record = replace(recorded.audit, model_sha256=model, replies_sha256=replies)
+        for request in fetch.requests:
+            assert committed is not None
+            device = request.device
+            state = committed.find(device, request.digest)
+            assert state is not None  # simulated devices never lose or withhold a state
+            fetch.states[device] = state
+
+            process = self._process_of[device]
+            message = encode_state_request(request)
+            count_state_message(byte_count, Direction.DOWN, process, device, message)
+            for chunk in state_chunks(request, state):
+                count_state_message(byte_count, Direction.UP, process, device, chunk)
 
     def _mark_recorded(self) -> None:
         """Keep the state that `snapshot` needs, because the next round may be interrupted."""

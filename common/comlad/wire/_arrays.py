@@ -10,12 +10,12 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.audit import StateRequest
 from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import StateVectors, Vector
 from comlad.method import COUNTERS
 from comlad.problems import Arrays, Objective
+from comlad.rounds import StateRequest
 from comlad.runs import ByteCount, Direction, MessagePart
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
@@ -37,7 +37,7 @@ _CODES = {dtype: code for code, dtype in _TYPES.items()}
 _VECTOR_FRAMING_BYTES = (
     256  # an upper bound on the bytes for the name, type and shape of a state vector
 )
-_CHUNK_FRAMING_BYTES = 64  # an upper bound on the bytes around the data of a StateChunk
+_CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
 # encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
 _PER_SUBSET_ARRAYS = ("sizes", "scales")
@@ -167,22 +167,36 @@ def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float6
     return cast("StateVectors", arrays)
 
 
-def encode_state_request(request: StateRequest) -> bytes:
-    """The serialized message that asks a device for a state that an audit needs."""
-    message = pb.StateRequest(device_id=request.device, sha256=request.digest)
+def encode_state_request(request: StateRequest, offset: int = 0) -> bytes:
+    """The serialized message that asks a device for a state, from byte `offset` on."""
+    message = pb.StateRequest(device_id=request.device, sha256=request.digest, offset=offset)
     return pb.TrainResponse(state_request=message).SerializeToString()
 
 
-def state_chunks(request: StateRequest, state: StateVectors | None) -> Iterator[bytes]:
-    """Yield the response to an audit's request; `state` is None if the device no longer has it."""
-    pieces = encode_dataset(state or {}).pieces
-    remaining = total_size(pieces)
+def state_chunks(
+    request: StateRequest, state: StateVectors | None, offset: int = 0
+) -> Iterator[bytes]:
+    """Yield the response to an audit's request, from byte `offset` on.
+
+    `state` is None if the device no longer has it. An `offset` beyond the end restarts the upload.
+    """
+    # Sorted, so that a restarted process continues with the same bytes.
+    vectors = {name: state[name] for name in sorted(state)} if state else {}
+    pieces = encode_dataset(vectors).pieces
+    size = total_size(pieces)
+    start = offset if offset < size else 0
+
+    remaining = size - start
     # An empty state is sent as one empty chunk.
-    blocks = windows(pieces, STATE_CHUNK_BYTES) if remaining else [b""]
+    blocks = windows(pieces, STATE_CHUNK_BYTES, start) if size else [b""]
     for data in blocks:
         remaining -= len(data)
         chunk = pb.StateChunk(
-            device_id=request.device, sha256=request.digest, data=data, last=remaining == 0
+            device_id=request.device,
+            sha256=request.digest,
+            data=data,
+            last=remaining == 0,
+            start=start,
         )
         yield pb.TrainRequest(state_chunk=chunk).SerializeToString()
 

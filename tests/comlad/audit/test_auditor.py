@@ -9,7 +9,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
-from comlad.audit import Auditor, RoundAudit
+from comlad.audit import Auditor
 from comlad.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
@@ -128,67 +128,6 @@ def test_goes_on_after_a_warning_in_the_last_round() -> None:
     simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": 1, "strikes": 2}))
 
     assert [finding.out for finding in findings(simulation)] == [False, False, True, True]
-
-
-@pytest.mark.parametrize("is_resumed", [False, True])
-@pytest.mark.parametrize(
-    ("withheld", "out"), [({1, 4, 7, 10}, None), ({1, 3, 4}, 4), ({1, 4, 6, 7}, 7)]
-)
-def test_passed_audits_clear_the_strikes_for_a_missing_state(
-    monkeypatch: pytest.MonkeyPatch, withheld: set[int], out: int | None, is_resumed: bool
-) -> None:
-    compute = RoundAudit.compute
-
-    def withhold(audit: RoundAudit, states: Any) -> None:
-        compute(audit, {**states, 0: None} if audit.plan.round in withheld else states)
-
-    monkeypatch.setattr(RoundAudit, "compute", withhold)
-    audit = {"per_round": 4, "closing": 0, "forgive": 2}
-    changes = {"rounds": 12, "audit": audit, "estimator": {"kind": "momentum"}}
-    prepared = audited("devices.byzantine=0", "devices.count=4", **changes)
-    simulation = Simulation(prepared)
-    for _ in range(4 * is_resumed):
-        simulation.record(simulation.run_round())
-    if is_resumed:
-        simulation = Simulation(prepared, snapshot=simulation.snapshot())
-
-    found = findings(simulation)
-
-    assert {each.round for each in found} == withheld
-    assert [each.round for each in found if each.out] == ([out] if out else [])
-
-
-def test_forgives_a_missing_state_in_repeated_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute = RoundAudit.compute
-
-    def withhold(audit: RoundAudit, states: Any) -> None:
-        compute(audit, {**states, 0: None} if audit.plan.round in (15, 18, 21) else states)
-
-    monkeypatch.setattr(RoundAudit, "compute", withhold)
-    audit = {"per_round": 5, "closing": 0, "forgive": 2, "history_mb": 0}
-    changes = {"rounds": 12, "audit": audit, "estimator": {"kind": "momentum"}}
-    simulation = Simulation(audited("attack.schedule.first=11", **changes))
-
-    assert [each.out for each in findings(simulation) if each.device == 0] == [False] * 3
-
-
-def test_forgiven_strikes_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute = RoundAudit.compute
-
-    def withhold_in_the_last_round(audit: RoundAudit, states: dict[int, Any]) -> None:
-        is_last = audit.plan.round + 1 == simulation.session.rounds
-        compute(audit, {**states, 0: None} if is_last and 0 in states else states)
-
-    monkeypatch.setattr(RoundAudit, "compute", withhold_in_the_last_round)
-    audit = {"per_round": 5, "closing": 4, "forgive": 2}
-    simulation = Simulation(
-        audited("devices.byzantine=0", audit=audit, estimator={"kind": "momentum"})
-    )
-
-    for _ in range(6 + 3 * 4):
-        simulation.run_round()
-
-    assert simulation.session.is_over
 
 
 def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
@@ -327,6 +266,7 @@ def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> Non
         auditor.replies.plan = replace(opened.plan, round=round)
         for _ in range(200):
             auditor.closing()
+            assert auditor._draw is not None
             drawn += len(auditor._draw.devices(range(5), {}))
 
     assert drawn / 200 == pytest.approx(auditor.settings.expected_count(28, 5), abs=0.5)

@@ -1,5 +1,6 @@
 """A forged private state is caught, even if its round was not audited."""
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -9,8 +10,8 @@ import pytest
 from loopback import loopback_server
 from parity import run_simulated
 from samples import fresh_rng, small, with_estimator
+from withholding import withhold
 
-from comlad.audit import RoundAudit
 from comlad.estimators import LAST_MODEL
 from comlad.experiment import Prepared
 from comlad.rounds import DeviceState, device_messages
@@ -67,22 +68,28 @@ def test_catches_a_forged_state(
     assert "round 4" in summary["audit"]["caught"][0]["reason"]
 
 
-@pytest.mark.parametrize(("factor", "expected"), [(1, []), (1.001, [(2, "earlier")])])
+@pytest.mark.parametrize(
+    ("factor", "expected", "restored"), [(1, [(2, "overdue")], None), (1.001, [(2, "earlier")], 4)]
+)
 def test_looks_back_at_a_device_that_withholds_its_state(
-    monkeypatch: pytest.MonkeyPatch, factor: float, expected: list[tuple[int, str]]
+    monkeypatch: pytest.MonkeyPatch,
+    factor: float,
+    expected: list[tuple[int, str]],
+    restored: int | None,
 ) -> None:
-    compute = RoundAudit.compute
-
-    def withhold(audit: RoundAudit, states: Any) -> None:
-        compute(audit, {**states, 2: None} if audit.plan.round == 7 else states)
-
-    monkeypatch.setattr(RoundAudit, "compute", withhold)
+    withhold(monkeypatch, device=2, when=lambda round: round >= 5)
     forge(monkeypatch, "comlad.session._simulated_devices", factor)
 
-    summary = finish(Simulation(unaudited("momentum", "audit.closing=1", "audit.lookback=1e9")))
+    simulation = Simulation(unaudited("momentum", "audit.lookback=1e9"))
+    for _ in range(5):
+        simulation.record(simulation.run_round())
+    auditor: Any = next(hook for hook in simulation.session.hooks if hook.name == "audit")
+    auditor.settings = replace(auditor.settings, per_round=5)
+
+    summary = finish(simulation)
 
     assert caught(summary) == [(2, "unanswered"), *expected]
-    assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [4] * len(expected)
+    assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [restored]
 
 
 def test_catches_it_over_a_network_as_in_one_process(

@@ -181,8 +181,8 @@ def test_a_false_claim_fails_the_audit_and_never_changes_the_model() -> None:
             assert not opened.inbox.receive((device,), reply_to(opened.plan, [sent]))
         model = session.close_round(opened).state.model
         auditor: Any = next(hook for hook in session.hooks if hook.name == "audit")
-        auditor.audit.compute({})
-        auditor.conclude()
+        for computation in auditor.work_after_close():
+            computation.function()
         results.append((model_sha256(model), [each.device for each in auditor.findings]))
 
     assert results == [(results[0][0], []), (results[0][0], [2])]

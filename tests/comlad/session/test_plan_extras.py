@@ -140,7 +140,7 @@ def test_audit_evidence_keeps_the_field_and_the_staleness() -> None:
     simulation = Simulation(prepared)
     plan = simulation.run_round().opened.plan
     (auditor,) = [hook for hook in simulation.session.hooks if isinstance(hook, Auditor)]
-    values, arrays = auditor.case(0, auditor.replies.sent[0]).split(prepared.method.coding)
+    values, arrays = auditor.case_of(0, auditor.replies.sent[0]).split(prepared.method.coding)
 
     restored = Case.join(0, json.loads(json.dumps(values)), arrays).assignment
 
