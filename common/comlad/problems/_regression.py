@@ -254,7 +254,9 @@ class SoftmaxObjective(LinearModelObjective):
         The derivative is the softmax of the logits minus the one-hot label.
         """
         labels = self.labels[members]
-        errors: Floats = np.exp(_log_softmax(products))
+        shifted, log_sums = _log_softmax_terms(products)
+        shifted -= log_sums[:, None]
+        errors: Floats = np.exp(shifted)
         errors[np.arange(len(labels)), labels] -= 1
         if self._class_weights is not None:
             errors *= self._class_weights[labels, None]
@@ -278,7 +280,8 @@ class SoftmaxObjective(LinearModelObjective):
         return self._with_labels(self.classes - 1 - self.labels)
 
     def _mean_loss(self, logits: Floats, labels: Vector) -> float:
-        losses = -_log_softmax(logits)[np.arange(len(labels)), labels]
+        shifted, log_sums = _log_softmax_terms(logits)
+        losses = log_sums - shifted[np.arange(len(labels)), labels]
         if self._class_weights is not None:
             losses *= self._class_weights[labels]
         return float(losses.mean())
@@ -296,7 +299,9 @@ def _float_array(features: NDArray[Any], *, bias: bool) -> Floats:
     return matrix[:]
 
 
-def _log_softmax(logits: Floats) -> Floats:
-    shifted: Floats = logits - logits.max(axis=1, keepdims=True)
-    shifted -= np.log(np.exp(shifted).sum(axis=1, keepdims=True))
-    return shifted
+def _log_softmax_terms(logits: Floats) -> tuple[Floats, Floats]:
+    """Two terms of shapes (m, K) and (m,), whose difference is the log-softmax of each row."""
+    # For short rows, this is three times as fast as `max`.
+    largest = logits[np.arange(len(logits)), logits.argmax(axis=1)]
+    shifted = logits - largest[:, None]
+    return shifted, np.log(np.exp(shifted).sum(axis=1))

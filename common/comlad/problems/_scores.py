@@ -1,5 +1,6 @@
 """Evaluation metrics for classification and regression."""
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -87,16 +88,18 @@ def _ranking_scores(logits: Vector) -> Vector:
 
 def _auc(values: Vector, is_positive: Vector) -> float:
     """The probability that a positive sample outranks a negative one; a tie counts as 1/2."""
-    if np.isnan(values.max()):
-        return np.nan
+    ascending = np.sort(values)
+    if math.isnan(ascending[-1]):  # NaN sorts last
+        return math.nan
 
+    # The Mann–Whitney statistic, doubled so that ties count as integers.
     positive = values[is_positive]
-    negative = np.sort(values[~is_positive])
-    wins = int(negative.searchsorted(positive, side="left").sum())
-    wins_and_ties = int(negative.searchsorted(positive, side="right").sum())
-    pairs = len(positive) * len(negative)
-    # The numerator counts each win twice and each tie once.
-    return (wins + wins_and_ties) / (2 * pairs)
+    below = ascending.searchsorted(positive, side="left")
+    not_above = ascending.searchsorted(positive, side="right")
+    among_positives = len(positive) ** 2
+    doubled_wins = int((below + not_above).sum()) - among_positives
+    pairs = len(positive) * (len(values) - len(positive))
+    return doubled_wins / (2 * pairs)
 
 
 def _correct_by_class(outputs: Vector, labels: Vector) -> tuple[Indices, Indices]:

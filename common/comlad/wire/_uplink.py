@@ -8,7 +8,7 @@ import logging
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from itertools import count, product
 from typing import NamedTuple
 
@@ -60,15 +60,6 @@ class _ReplyPart(NamedTuple):
     buffers: bytes
 
 
-class _PayloadSizes(NamedTuple):
-    """The arguments of `part_size` that follow from a payload."""
-
-    values: int
-    indices: int
-    steps: int
-    buffers: int
-
-
 _Parsed = tuple[pb.Reply, list[_ReplyPart]]
 
 
@@ -79,7 +70,7 @@ class Inbox:
         self.replies = replies
         self._byte_count = byte_count
         self._rejections: Counter[_Stream] = Counter()
-        self._bound = cache(partial(plan_bound, replies))  # every chunk of a stream needs it
+        self._bounds: dict[_Stream, int] = {}  # every chunk of a stream needs its bound
         self.uploads = Uploads()
 
     def receive(self, stream: _Stream, data: bytes) -> list[bytes]:
@@ -116,6 +107,11 @@ class Inbox:
                 stray = StrayError(reason, Status.NOT_FOUND, key="slot")
                 rejections.append(self._reject(stream, part.slot, stray))
         return rejections
+
+    def _bound(self, stream: _Stream) -> int:
+        if stream not in self._bounds:
+            self._bounds[stream] = plan_bound(self.replies, stream)
+        return self._bounds[stream]
 
     def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
         """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
@@ -276,12 +272,11 @@ def _with_parts(reply: pb.Reply, values: Sequence[Buffer]) -> _Parsed:
     return reply, parts
 
 
-def _payload_sizes(payload: Payload | None) -> _PayloadSizes | None:
+def _payload_sizes(payload: Payload | None) -> tuple[int, int, int, int] | None:
+    """The arguments of `part_size` that follow from a payload."""
     if payload is None:
         return None
-    return _PayloadSizes(
-        len(payload.value_bytes), len(payload.index_bytes), payload.steps, len(payload.buffers)
-    )
+    return len(payload.value_bytes), len(payload.index_bytes), payload.steps, len(payload.buffers)
 
 
 def _max_rejections(stream: _Stream) -> int:
