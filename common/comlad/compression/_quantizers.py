@@ -16,6 +16,7 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 import logging
 import struct
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import copysign, inf, isfinite, nan, sqrt
 from typing import Annotated, Any, ClassVar, Literal
@@ -27,6 +28,8 @@ from comlad.compression._protocol import (
     Buffer,
     Draws,
     Indices,
+    Masks,
+    Message,
     Payload,
     Preserved,
     alpha_from_delta,
@@ -76,12 +79,18 @@ class Quantizer(Validated, ABC):
             MessageError: `values` has the wrong size or an invalid encoding, or `indices` is not
                 empty.
         """
+        return self.read_batch([(values, indices)], dimension, [mask])[0]
+
+    def read_batch(self, sent: Sequence[Message], dimension: int, masks: Masks) -> list[Payload]:
         expected_size = self.max_bytes(dimension)
-        if len(values) != expected_size:
-            raise wrong_size("values", len(values), expected_size)
-        if indices:
-            raise wrong_size("indices", len(indices), 0)
-        return Payload(self._read_values(values, dimension), values)
+        payloads = []
+        for values, indices in sent:
+            if len(values) != expected_size:
+                raise wrong_size("values", len(values), expected_size)
+            if indices:
+                raise wrong_size("indices", len(indices), 0)
+            payloads.append(Payload(self._read_values(values, dimension), values))
+        return payloads
 
     def max_bytes(self, dimension: int) -> int:
         return ceil_div(self._bits(dimension), 8)
