@@ -220,8 +220,6 @@ class TallyPolicy:
         counted = tuple(sorted(cohort.counted))
         total = sum(weighting.weights[device] for device in counted)
 
-        if total >= 2**63:
-            return TooFew(f"the devices claim {total} samples in total, which overflows int64")
         if reason := aggregation.sample_shortfall(total, byzantine):
             return TooFew(reason)
         # Even an aggregator without an f must not lose its honest majority to an outage.
