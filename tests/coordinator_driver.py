@@ -5,6 +5,7 @@ It ticks only when the coordinator asks for it, so every test also checks `next_
 
 import json
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence, Set
 from typing import Any, TypeVar
 
@@ -14,6 +15,8 @@ from comlad.coordinator import Action, CacheView, Cohort, Process, Tally, TooFew
 from comlad.errors import ErrorCode
 
 ActionType = TypeVar("ActionType")
+
+_DECISIONS = (events.MayOpen, events.MayClose, events.MayFinish, events.Stop)
 
 DAY_S = 86_400.0
 # The number of bytes that may count as progress in an exchange.
@@ -165,14 +168,16 @@ class Driver:
     # The time.
 
     def wait(self, seconds: float = DAY_S) -> Action | None:
-        """Let time pass until the coordinator decides to open, close or stop; None if it waits."""
+        """Let time pass until the coordinator makes a decision; None if it still waits."""
         end = self.now + seconds
+        ticks = Counter[float]()  # by time
         while (wakeup := self.coordinator.next_wakeup()) <= end:
             self.now = max(self.now, wakeup)
             for action in self.handle(events.Tick()):
-                if isinstance(action, events.MayOpen | events.MayClose | events.Stop):
+                if isinstance(action, _DECISIONS):
                     return action
-            assert self.coordinator.next_wakeup() > self.now, "a driver would spin"
+            ticks[self.now] += 1
+            assert ticks[self.now] <= 2, "a driver would spin"
         self.now = end
         return None
 

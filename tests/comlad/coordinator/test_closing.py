@@ -146,6 +146,16 @@ class TestDefaultDeadline:
 
         assert driver.proceeds_at() == 5 + SILENCE_S
 
+    def test_does_not_await_a_process_that_joins_again_after_a_part_of_its_reply(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3))
+        driver.handle(events.Ready([(3, 4)]))
+        driver.open().handle(events.Accepted([3]))
+        driver.handle(events.Dismissed([3, 4]))
+
+        driver.handle(events.Ready([(3, 4)]))
+
+        assert driver.coordinator.awaited == {0, 1, 2}
+
     def test_gives_the_rest_of_a_split_reply_ten_seconds(self) -> None:
         driver = Driver(tolerate=1, connected=range(3))
         driver.handle(events.Ready([(3, 4)]))

@@ -1,9 +1,11 @@
 """The wait for the final model, on a virtual clock."""
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
+from coordinator_driver import Driver
 
 from comlad.coordinator import Action, events
 from comlad.experiment import prepare, read_experiment
@@ -124,3 +126,112 @@ def test_attackers_cannot_take_turns() -> None:
     late = at(59, events.Joined((4,), wants_model=True))
 
     assert Delivery(wanting=[3], tolerate=2).seconds(late) == 60
+
+
+@pytest.mark.parametrize(
+    "event", [events.Joined((0,), wants_model=True), events.Left((0,)), events.Confirmed((0,))]
+)
+def test_asks_for_a_tick_after_each_change(event: events.Event) -> None:
+    coordinator = Delivery().coordinator
+    coordinator.handle(events.Tick(), 0.0)
+    assert coordinator.next_wakeup() == 30
+
+    coordinator.handle(event, 7.0)
+
+    assert coordinator.next_wakeup() == 7
+
+
+def test_asks_for_no_tick_after_the_end() -> None:
+    delivery = Delivery(wanting=())
+
+    assert delivery.seconds() == 0
+    assert delivery.coordinator.next_wakeup() == math.inf
+
+
+def test_names_the_awaited_devices_every_30_seconds() -> None:
+    delivery = Delivery()
+
+    delivery.seconds(OTHERS)
+
+    notices = [events.Delivering([0, 1, 2, 3, 4]), events.Delivering([4])]
+    assert delivery.actions == [*notices, events.MayFinish()]
+
+
+def test_awaits_a_dismissed_device_briefly() -> None:
+    assert Delivery().seconds(OTHERS, at(10, events.Dismissed([4]))) == 15
+
+
+@pytest.mark.parametrize(("wants_model", "seconds"), [(True, 60), (False, 12)])
+def test_the_latest_stream_of_a_device_decides(wants_model: bool, seconds: int) -> None:
+    returns = at(12, events.Joined((4,), wants_model=wants_model))
+
+    assert Delivery().seconds(OTHERS, at(10, events.Left((4,))), returns) == seconds
+
+
+def test_does_not_await_a_device_again_after_giving_it_up() -> None:
+    wakes_up = at(70, events.Working((4,)))
+    delivery = Delivery(tolerate=0)
+
+    assert delivery.seconds(confirm(2, 0, 1, 2), work(3), wakes_up, confirm(75, 3)) == 75
+
+
+@pytest.mark.parametrize(("count", "seconds"), [(5, 90), (4, 80), (2, 70)])
+def test_uses_the_lower_median(count: int, seconds: int) -> None:
+    others = [confirm(device + 1, device) for device in range(count - 1)]
+
+    assert Delivery(wanting=range(count)).seconds(*others, work(count - 1)) == seconds
+
+
+def test_lets_devices_share_a_slow_server_link() -> None:
+    def downloads(now: int) -> list[events.Event]:
+        transfer = events.Transfer(200 * now, 2 * MODEL_BYTES)
+        return [events.Measured({(device,): transfer for device in range(5)})]
+
+    assert Delivery().seconds(downloads, confirm(150, 0, 1, 2, 3, 4)) == 150
+
+
+def after_a_round(seconds: float, **devices: Any) -> Driver:
+    """A run in which all five devices want the model, after one round of this duration."""
+    driver = Driver(tolerate=1, **devices)
+    for device in range(5):
+        driver.handle(events.Joined((device,), wants_model=True))
+        driver.handle(events.Ready([(device,)]))
+    driver.play([seconds] * 5)
+    return driver
+
+
+def publish(driver: Driver, others_s: float) -> None:
+    """Publish the model, which devices 0 to 3 confirm after these seconds."""
+    driver.handle(events.Published())
+    driver.wait(others_s)
+    for device in range(4):
+        driver.handle(events.Confirmed((device,)))
+
+
+@pytest.mark.parametrize(("round_s", "others_s"), [(4, 2), (2, 4)])
+def test_gives_a_straggler_time_to_finish_its_last_round(round_s: float, others_s: float) -> None:
+    driver = after_a_round(round_s)
+    publish(driver, others_s)
+
+    while driver.wait(10) is None:
+        driver.handle(events.Working((4,)))
+
+    assert driver.now == round_s + 60 + 10 * 4
+
+
+def test_starts_the_time_for_a_return_with_the_wait() -> None:
+    driver = after_a_round(20)
+    driver.leave(4)
+    driver.now = 100
+
+    publish(driver, others_s=1)
+
+    assert driver.proceeds_at() == 105
+
+
+def test_adds_the_time_of_the_others_to_the_budget_of_the_run() -> None:
+    driver = after_a_round(10, wait_budget=1.0)
+
+    publish(driver, others_s=2)
+
+    assert driver.proceeds_at() == 12 + 1 + 12

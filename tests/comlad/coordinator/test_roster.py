@@ -2,6 +2,7 @@
 
 import math
 
+import pytest
 from coordinator_driver import Driver
 
 from comlad.coordinator import DeviceStatus, Tally, events
@@ -166,6 +167,60 @@ class TestSuspension:
 
         assert driver.handle(events.Tick()) == []
         assert driver.cohort.status(2) is DeviceStatus.BUSY
+
+    def test_sends_the_round_again_if_the_reply_was_ignored(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.handle(events.Suspended(2))
+        driver.reply(2)
+        driver.wait(5)
+
+        driver.handle(events.Reinstated(2))
+        driver.wait(0)
+
+        assert driver.log[-1] == (5, events.Send([(2,)]))
+        assert 2 in driver.coordinator.awaited
+        assert not driver.cohort.arrived
+
+    @pytest.mark.parametrize("is_reinstated_in_the_round", [False, True])
+    def test_lasts_until_the_reply_to_an_earlier_round_has_arrived(
+        self, is_reinstated_in_the_round: bool
+    ) -> None:
+        driver = Driver(tolerate=1, max_staleness=2).open()
+        driver.handle(events.Suspended(2))
+        driver.reply(0, 1, 3, 4)
+        driver.close()
+        if is_reinstated_in_the_round:
+            driver.open()
+        driver.handle(events.Reinstated(2))
+        if not is_reinstated_in_the_round:
+            driver.open()
+
+        driver.wait(0)
+        assert driver.cohort.status(2) is DeviceStatus.SUSPENDED
+
+        driver.reply(2)
+        driver.wait(0)
+        assert driver.cohort.status(2) is DeviceStatus.BUSY
+        assert driver.cohort.round_of(2) == 1
+
+    def test_continues_if_it_is_renewed_before_the_next_tick(self) -> None:
+        driver = Driver(tolerate=1).open()
+
+        for event in (events.Suspended(2), events.Reinstated(2), events.Suspended(2)):
+            driver.handle(event)
+        driver.wait(0)
+
+        assert driver.cohort.status(2) is DeviceStatus.SUSPENDED
+
+    def test_does_not_add_a_device_that_was_not_drawn(self) -> None:
+        driver = Driver(tolerate=1, per_round=4)
+        driver.handle(events.Suspended(2))
+        driver.open()
+
+        driver.handle(events.Reinstated(2))
+
+        assert driver.handle(events.Tick()) == []
+        assert driver.cohort.status(2) is DeviceStatus.IDLE
 
     def test_does_not_hide_a_rejection(self) -> None:
         driver = Driver(tolerate=1).open()

@@ -189,6 +189,15 @@ class TestDelayReports:
         assert not driver.actions(events.Delayed)
         assert driver.coordinator.delays() is None
 
+    def test_charge_a_round_once_even_if_the_driver_ticks_again(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.reply(1, 2, 3, 4)
+        driver.wait(20)
+        driver.reply(0)
+
+        assert driver.handle(events.Tick()) == [events.Delayed([0], 20, 0), events.MayClose()]
+        assert driver.handle(events.Tick()) == [events.MayClose()]
+
     def test_state_the_longest_delay_of_several_devices(self) -> None:
         account = DelayAccount(factor=None)
 

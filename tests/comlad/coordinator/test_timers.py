@@ -72,6 +72,15 @@ class TestExponentialBackoff:
 
         assert len(backoff.pauses) <= 22  # they are dropped once per longest suspension
 
+    def test_frees_that_memory_once_per_longest_suspension(self) -> None:
+        backoff = ExponentialBackoff[str](1.0, 10.0)
+        remembered = []
+        for key, now in (("a", 0.0), ("b", 10.0), ("c", 19.0), ("d", 21.0)):
+            backoff.suspend([key], now)
+            remembered.append("".join(backoff.pauses))
+
+        assert remembered == ["a", "ab", "abc", "cd"]
+
     def test_lists_only_the_current_suspensions(self) -> None:
         backoff = ExponentialBackoff[str](2.0, 10.0)
         backoff.suspend(["a"], 0.0)
