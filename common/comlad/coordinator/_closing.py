@@ -232,7 +232,7 @@ class RoundWait:
         """Return True if a needed device is at work that the settings wait for without limit."""
         devices = self._devices
         unlimited: Iterable[int] = devices.always_await
-        if devices.tolerated == 0 and devices.deadline_s is None:
+        if devices.awaits_everybody:
             unlimited = needed
         connected = self._exchanges.connected
         owed = self._exchanges.owed
@@ -265,7 +265,7 @@ class RoundWait:
         """Excuse the awaited devices in later rounds, and return the processes that still owe."""
         self._stragglers.excuses.deadline_missed(self.awaited, now)
         overdue = [each for each in self._exchanges.of(sorted(self.awaited)) if each.is_owed]
-        if self._devices.deadline_s is None and self._devices.tolerated > 0:
+        if self._devices.deadline_s is None and not self._devices.awaits_everybody:
             for exchange in overdue:
                 exchange.is_overdue = True
         return [exchange.process for exchange in overdue]

@@ -206,6 +206,11 @@ class TestWithoutToleratedAttackers:
         assert driver.actions(events.Delayed) == [events.Delayed([0], 3599, 1)]
         assert len(driver.cohort.accepted) == 5
 
+    def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
+        driver = Driver(2, tolerate=0, max_staleness=5)
+
+        assert driver.play([math.inf, 1]) == SILENCE_S
+
     def test_does_not_wait_for_a_device_that_has_left(self) -> None:
         driver = waiting_for_device_0(tolerate=0)
         assert driver.wait(500) is None
