@@ -219,7 +219,7 @@ def test_decoding_finds_the_byzantine_devices(
 @pytest.mark.long
 @pytest.mark.parametrize("redraw", [False, True])
 def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
-    devices = {"count": 6, "byzantine": 2, "redraw": redraw, "deadline_s": SAFE_DEADLINE_S}
+    devices = {"count": 7, "byzantine": 2, "redraw": redraw, "deadline_s": SAFE_DEADLINE_S}
     tables = SMALL | {
         # The last round must wait for its deadline, or an empty reply can arrive after the run.
         "rounds": 4 if redraw else 3,
