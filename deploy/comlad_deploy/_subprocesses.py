@@ -12,8 +12,10 @@ from contextlib import suppress
 from comlad_device import ATTACK_FAILED
 from comlad_server.side_process import process_environment
 
-_GRACE_S = 10.0  # between SIGTERM and SIGKILL
-_PROGRESS_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
+# A process has this many seconds to exit after SIGTERM before it is killed.
+_GRACE_S = 10.0
+# Matches a log line below the level ERROR, which starts with a date and a time.
+_LOG_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 
 
 async def start(
@@ -39,9 +41,9 @@ async def wait_for_failure(
     Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
 
     Args:
-        name: The subject of the reason, such as "device 3".
+        name: How messages refer to the process, such as "device 3".
         program: The name with which the process prefixes its own errors.
-        has_script: A training script also writes to this stderr.
+        has_script: Whether a training script also writes to this stderr.
     """
     last_line = await _forward_stderr(process, name=name, program=program, has_script=has_script)
     status = await process.wait()
@@ -76,14 +78,19 @@ async def stop(processes: list[Process], first_signal: signal.Signals = signal.S
 
 async def kill_orphans(process: Process) -> None:
     """Kill the children that outlive a process, since they keep its stderr open."""
-    while process.returncode is None:  # `wait` would wait for the pipe too
+    # Poll, because `process.wait()` would also wait until the children have closed the pipe.
+    while process.returncode is None:
         await asyncio.sleep(1)
     await asyncio.sleep(_GRACE_S)
     _signal_group(process, signal.SIGKILL)
 
 
 async def _forward_stderr(process: Process, *, name: str, program: str, has_script: bool) -> str:
-    """Print stderr until it closes, but hold back and return a last line that may be an error."""
+    """Print the stderr of a process until the pipe closes.
+
+    A line that may be an error message is held back until the next line arrives. If no further line
+    arrives, it is returned instead of printed. Otherwise the result is empty.
+    """
     assert process.stderr is not None
     held_back = ""
     while not process.stderr.at_eof():
@@ -96,7 +103,7 @@ async def _forward_stderr(process: Process, *, name: str, program: str, has_scri
             if held_back:
                 print(held_back, file=sys.stderr)
                 held_back = ""
-            if _PROGRESS_LINE.match(line):
+            if _LOG_LINE.match(line):
                 print(f"{name}: {line}", file=sys.stderr)
             elif has_script and not line.startswith(f"{program}: "):  # the script's output
                 print(line, file=sys.stderr)

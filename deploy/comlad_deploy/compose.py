@@ -22,7 +22,15 @@ def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
 
 
 def compose_file(count: int, own_data: bool = False) -> str:
-    """Render compose.yaml for `count` devices; `own_data` gives each one a private data volume."""
+    """Render the text of compose.yaml.
+
+    Args:
+        count: The number of devices.
+        own_data: Whether the server and each device get a private data volume.
+
+    Raises:
+        ConfigError: The number of devices is out of range.
+    """
     require(1 <= count <= _MAX_DEVICES, "--devices", count, f"must be from 1 to {_MAX_DEVICES}")
     owners = []
     if own_data:

@@ -25,19 +25,31 @@ logger = logging.getLogger(__name__)
 
 # A Secret or ConfigMap holds 1 MiB, which is enough for the keys of 1000 devices.
 _MAX_DEVICES = 1000
-_MAX_BYTES = 10**6
-_VOLUME = "/data"  # the mount point of the data volume in the templates
+_MAX_CONFIG_MAP_BYTES = 10**6
+_DATA_MOUNT = "/data"  # the mount point of the data volume in the templates
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """An experiment and the options of `comlad kubernetes`; raises ConfigError if they conflict."""
+    """An experiment together with the options of `comlad kubernetes`.
+
+    Args:
+        experiment: The experiment to run.
+        namespace: The Kubernetes namespace of all resources.
+        image: The container image of all pods (default: comlad:VERSION).
+        data: The path of each device's local data on the data volume. "{device}" stands for the
+            device ID.
+        files: Additional files that the experiment needs, such as Python modules.
+
+    Raises:
+        ConfigError: An option is invalid, or conflicts with the experiment.
+    """
 
     experiment: Experiment
     namespace: str = "comlad"
     image: str | None = None
-    data: str | None = None  # the path of local data on the volume, with {device} for the ID
-    files: Sequence[Path] = ()  # additional files that the experiment needs, such as modules
+    data: str | None = None
+    files: Sequence[Path] = ()
 
     def __post_init__(self) -> None:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
@@ -85,24 +97,32 @@ def write_kubernetes(
 def sized_experiment(
     file: Path | None, count: int | None, byzantine: int | None, assignments: Sequence[str] = ()
 ) -> Experiment:
-    """Read an experiment (default: the example), optionally with different device counts.
+    """Read an experiment, optionally with different numbers of devices.
 
-    The quorum is scaled with `count`. The `assignments` from --set are applied last.
+    Args:
+        file: The experiment file, or None for the built-in example.
+        count: The new number of devices, if any. The quorum is scaled in proportion, unless the
+            experiment sets `devices.per_round`.
+        byzantine: The new number of Byzantine devices, if any.
+        assignments: The values of --set, which are applied last.
+
+    Raises:
+        ConfigError: The experiment is invalid, or has too many devices for Kubernetes.
     """
     file = file or TEMPLATES / "example.toml"
-    sizes = []
+    size_assignments = []
     if count is not None:
-        sizes.append(f"devices.count={count}")
+        size_assignments.append(f"devices.count={count}")
         match read_toml(file).get("devices"):
             case {"count": int(old_count), "quorum": int(quorum), **rest} if (
                 "per_round" not in rest
             ):
                 scaled_quorum = max(1, quorum * count // max(1, old_count))
-                sizes.append(f"devices.quorum={scaled_quorum}")
+                size_assignments.append(f"devices.quorum={scaled_quorum}")
     if byzantine is not None:
-        sizes.append(f"devices.byzantine={byzantine}")
+        size_assignments.append(f"devices.byzantine={byzantine}")
 
-    experiment = read_experiment_file(file, [*sizes, *assignments])
+    experiment = read_experiment_file(file, [*size_assignments, *assignments])
     count = experiment.devices.count
     hint = "a Kubernetes Secret cannot hold more keys"
     require(count <= _MAX_DEVICES, "--devices", count, f"must be at most {_MAX_DEVICES}", hint)
@@ -139,7 +159,7 @@ def _template_values(
         jobs["byzantine"] = byzantine
 
     # The pod's shell expands ${device}; the rest of the path is quoted.
-    entry_parts = f"{_VOLUME}/{deployment.data_entry}".split("{device}")
+    entry_parts = f"{_DATA_MOUNT}/{deployment.data_entry}".split("{device}")
     own_entry = "${device}".join(shlex.quote(part) for part in entry_parts)
 
     return {
@@ -159,25 +179,32 @@ def _template_values(
 
 
 class _PodFiles:
-    """The files that an experiment refers to, with their paths rewritten for the pods."""
+    """The files that an experiment refers to, with their paths rewritten for the pods.
+
+    Attributes:
+        copied: Maps the name of each file in the ConfigMap to its contents.
+        on_volume: The paths that the user must upload, relative to the data volume.
+        command: The command of the training script, or [] if there is none.
+        code: The names of the copied files that honest devices also receive.
+    """
 
     def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
-        self.copied: dict[str, bytes] = {}  # the ConfigMap, by file name
-        self.on_volume: set[str] = set()  # relative to `_VOLUME`
+        self.copied: dict[str, bytes] = {}
+        self.on_volume: set[str] = set()
 
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
 
-        self.command = list(experiment.devices.command or ())  # of the training script
+        self.command = list(experiment.devices.command or ())
         added = [self._copy(path) for path in extra]
         for position, word in enumerate(self.command):
             path = Path(experiment.devices.directory or "", word)
-            if not os.path.isabs(word) and os.path.isfile(path):  # otherwise it is in the image
+            # Copy the words that name local files. Any other program or file must be in the image.
+            if not os.path.isabs(word) and os.path.isfile(path):
                 self.command[position] = self._copy(path)
 
         script_files = {*added, *self.command} if self.command else set()
-        # The files that honest devices get.
         self.code = {
             name for name in self.copied if name.endswith(".py") or f"./{name}" in script_files
         }
@@ -192,8 +219,8 @@ class _PodFiles:
             case str() if value.startswith("/") and is_reference(value):
                 path, _, name = value.rpartition(":")
                 return f"{self._copy(Path(path))}:{name}"
-            case str() if value.startswith(f"{_VOLUME}/"):
-                self.on_volume.add(str(Path(value).relative_to(_VOLUME)))
+            case str() if value.startswith(f"{_DATA_MOUNT}/"):
+                self.on_volume.add(str(Path(value).relative_to(_DATA_MOUNT)))
             case str() if value.startswith("/"):
                 return self._copy(Path(value))
         return value
@@ -204,11 +231,11 @@ class _PodFiles:
             message = f"rename {path}: names in a ConfigMap allow only A-Z, a-z, 0-9, ., - and _"
             raise ConfigError(message)
 
-        used = sum(len(data) for name, data in self.copied.items() if name != path.name)
+        used_bytes = sum(len(data) for name, data in self.copied.items() if name != path.name)
         try:
-            if path.is_dir() or used + path.stat().st_size > _MAX_BYTES:
+            if path.is_dir() or used_bytes + path.stat().st_size > _MAX_CONFIG_MAP_BYTES:
                 problem = f"{path} does not fit into a ConfigMap (1 MB in total)"
-                fix = f"upload it to the data volume and refer to it as {_VOLUME}/{path.name}"
+                fix = f"upload it to the data volume and refer to it as {_DATA_MOUNT}/{path.name}"
                 raise ConfigError(f"{problem}; {fix} (docs/guides/kubernetes.md)")
             contents = path.read_bytes()
         except OSError as error:
@@ -221,6 +248,7 @@ class _PodFiles:
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:
+    """Describe the deployment, and list the commands that start it."""
     devices = deployment.experiment.devices
     directory = shlex.quote(str(out))
     lines = [

@@ -1,8 +1,9 @@
 """Network namespaces that make local processes behave like separate hosts (Linux).
 
 Without root, the namespaces belong to a user namespace. Each one is kept alive by a *holder*
-process. When its pipe from this process closes, the holder stops every process in the namespace and
-exits. Nothing is left behind, even if this process is killed.
+process. The holder reads from a pipe that the calling program keeps open. When the pipe closes, the
+holder stops every process in the namespace and exits. Nothing is left behind, even if the calling
+program is killed.
 """
 
 import os
@@ -15,10 +16,11 @@ from pathlib import Path
 
 from comlad.errors import ConfigError
 
-_PACKAGES = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
+_PACKAGE_BY_PROGRAM = {"ip": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
 _CAPABILITIES = 1 << 12 | 1 << 13 | 1 << 21  # CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN
 
-# The settings with which distributions forbid user namespaces: the bad value, and a good one.
+# Some distributions forbid user namespaces with a sysctl. This maps each such sysctl to the value
+# that forbids them and a value that allows them.
 _RESTRICTIONS = {
     "kernel.apparmor_restrict_unprivileged_userns": ("1", "0"),  # Ubuntu 24.04
     "kernel.unprivileged_userns_clone": ("0", "1"),  # Debian
@@ -26,8 +28,10 @@ _RESTRICTIONS = {
 }
 _SYSCTLS = Path("/proc/sys")
 
-# IPv6 is disabled because neighbor discovery would add to the byte counts. `cat` keeps the
-# namespace alive until its input closes. SIGTERM lets a server write its results.
+# The script disables IPv6, because neighbor discovery would add to the byte counts. `cat` then
+# keeps the namespace alive until its input closes. Finally, the loop sends SIGTERM so that a server
+# can write its results, checks once per second whether processes remain (signal 0), and sends
+# SIGKILL after ten seconds.
 _HOLDER_SCRIPT = """
 echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6
 echo ready
@@ -51,11 +55,11 @@ def check_requirements() -> None:
     if sys.platform != "linux":
         fix = "use a Linux machine or virtual machine, or remove [network]"
         raise _unavailable(f"it requires Linux, but this is {sys.platform}; {fix}")
-    for program, package in _PACKAGES.items():
-        if not _find(program):
+    for program, package in _PACKAGE_BY_PROGRAM.items():
+        if not _find_program(program):
             raise _unavailable(f"the program {program} is missing; install the package {package}")
 
-    probe = [*_unshare(), _find("ip"), "link", "add", "type", "veth"]
+    probe = [*_unshare_command(), _find_program("ip"), "link", "add", "type", "veth"]
     result = subprocess.run(probe, capture_output=True, check=False)
     if result.returncode != 0:
         raise _unavailable(f"{_one_line(result.stderr)}; {_suggest_fix(result.stderr)}")
@@ -65,9 +69,18 @@ def check_requirements() -> None:
 def create_namespace(sibling: int | None = None) -> Iterator[int]:
     """Create a network namespace, and yield the PID of its holder.
 
-    Only namespaces that were created with the same `sibling` can be connected to each other.
+    Args:
+        sibling: The holder PID of an existing namespace. The new namespace joins the same user
+            namespace, which is required to connect the two.
+
+    Raises:
+        ConfigError: This machine does not allow the namespace to be created.
     """
-    unshare = _unshare() if sibling is None else command_in(sibling, [_find("unshare"), "--net"])
+    unshare = (
+        _unshare_command()
+        if sibling is None
+        else command_in(sibling, [_find_program("unshare"), "--net"])
+    )
     with subprocess.Popen(
         [*unshare, "sh", "-c", _HOLDER_SCRIPT],
         stdin=subprocess.PIPE,
@@ -88,23 +101,26 @@ def create_namespace(sibling: int | None = None) -> Iterator[int]:
 
 
 def command_in(holder: int, command: list[str]) -> list[str]:
-    """Wrap a command so that it runs in a namespace. The command keeps nsenter's PID."""
+    """Wrap a command so that it runs in the namespace of the holder with this PID.
+
+    nsenter replaces itself with the command, so the started PID is the command's own.
+    """
     user = [] if _is_privileged() else ["--user", "--preserve-credentials"]
-    return [_find("nsenter"), f"--target={holder}", *user, "--net", *command]
+    return [_find_program("nsenter"), f"--target={holder}", *user, "--net", *command]
 
 
 def run_ip(holder: int, lines: list[str]) -> None:
     """Run a batch of `ip` commands in a namespace."""
-    command = command_in(holder, [_find("ip"), "-batch", "-"])
+    command = command_in(holder, [_find_program("ip"), "-batch", "-"])
     text = "\n".join(lines).encode()
     result = subprocess.run(command, input=text, capture_output=True, check=False)
     if result.returncode != 0:
         raise _unavailable(f"ip failed ({_one_line(result.stderr)})")
 
 
-def _unshare() -> list[str]:
+def _unshare_command() -> list[str]:
     user = [] if _is_privileged() else ["--map-root-user"]
-    return [_find("unshare"), *user, "--net"]
+    return [_find_program("unshare"), *user, "--net"]
 
 
 def _is_privileged() -> bool:
@@ -113,19 +129,21 @@ def _is_privileged() -> bool:
     return int(effective_hex, 16) & _CAPABILITIES == _CAPABILITIES
 
 
-def _find(program: str) -> str:
-    """The path of a program; empty if it is missing. Ordinary users lack sbin in their PATH."""
+def _find_program(program: str) -> str:
+    """Return a program's path, or "" if it is missing. The sbin directories are searched too."""
     return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") or ""
 
 
 def _suggest_fix(stderr: bytes) -> str:
     if b"Unknown device type" in stderr:
         return "load the kernel module with sudo modprobe veth"
-    for name, (bad, good) in _RESTRICTIONS.items():
+    for name, (forbidding, allowing) in _RESTRICTIONS.items():
         file = _SYSCTLS / name.replace(".", "/")
         with suppress(OSError):
-            if file.read_text("ascii").strip() == bad:
-                return f"allow user namespaces with sudo sysctl -w {name}={good}, or run as root"
+            if file.read_text("ascii").strip() == forbidding:
+                return (
+                    f"allow user namespaces with sudo sysctl -w {name}={allowing}, or run as root"
+                )
     return (
         "this system forbids user namespaces; run as root or, in Docker, start the container with "
         "--security-opt seccomp=unconfined --security-opt apparmor=unconfined"

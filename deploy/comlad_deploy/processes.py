@@ -38,10 +38,13 @@ from comlad_server.result_files import write_experiment_file
 
 logger = logging.getLogger(__name__)
 
-_LAST_EXIT_S = 3.0  # the wait for devices after the server has exited, in case one has failed
+# After the server has exited, wait this many seconds to see whether a device has failed.
+_DEVICE_EXIT_WAIT_S = 3.0
 
+# A callback that receives each event of a run, such as {"event": "round", ...}.
 Watch = Callable[[dict[str, Any]], None]
 _Process = asyncio.subprocess.Process
+# The device IDs of each process.
 _Groups = tuple[tuple[int, ...], ...]
 
 
@@ -91,9 +94,14 @@ async def run_processes(
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
         failures = ScriptFailures(experiment, strict=strict)
-        marker = stack.enter_context(watchdog())
+        watchdog_variables = stack.enter_context(watchdog())
         cluster = _Cluster(
-            directory, watch=watch, network=network, keys=keys, failures=failures, marker=marker
+            directory,
+            watch=watch,
+            network=network,
+            keys=keys,
+            failures=failures,
+            watchdog_variables=watchdog_variables,
         )
         try:
             # If the server refuses to start, `directory` must remain unchanged.
@@ -131,10 +139,19 @@ def device_processes(experiment: Experiment, per_process: int = 1) -> tuple[_Gro
 
 @dataclass(frozen=True, eq=False)
 class _DeviceCommand:
+    """How to start one device process.
+
+    Attributes:
+        ids: The devices that the process runs.
+        arguments: The command line, without the server's address.
+        program: "comlad-device", "comlad-byzantine", or "" for an external `attack.command`.
+        script: The [devices] table if the process runs a training script, otherwise None.
+    """
+
     ids: tuple[int, ...]
     arguments: list[str]
-    program: str = ""  # empty for an external [attack] command
-    script: Devices | None = None  # the table with the command, if the process runs a script
+    program: str = ""
+    script: Devices | None = None
 
 
 class _Cluster:
@@ -148,31 +165,36 @@ class _Cluster:
         network: Emulator | None,
         keys: Path | None,
         failures: ScriptFailures,
-        marker: dict[str, str],
+        watchdog_variables: dict[str, str],
     ) -> None:
         self._directory = directory
         self._watch = watch
         self._network = network
         self._keys = keys
         self._failures = failures
-        self._marker = marker  # the environment variables of the watchdog
+        self._watchdog_variables = watchdog_variables
         self.first_round = 0  # greater than 0 if the run was resumed
         self._has_started = False
         self._processes: list[_Process] = []  # the server, then the devices
-        # Each task ends when its process exits, with the reason if that must end the run.
+        # Each task ends when its process exits. Its result is the reason for ending the run, or
+        # None if the run can continue.
         self._exits: dict[_DeviceCommand, asyncio.Task[str | None]] = {}
 
     async def start_server(self, experiment: Path, options: Sequence[str]) -> str:
         """Start the server on a free port, and return the port."""
         command = server_command(experiment, self._directory, options)
         if self._keys or self._network:
-            command += _security(self._keys)
+            command += _security_options(self._keys)
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
-        else:  # the namespaces are private, so all link traffic is ours
+        # Count the bytes on the links too: the namespaces are private, so they carry only this
+        # run's traffic.
+        else:
             command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
 
-        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables=self._marker)
+        server = await _subprocesses.start(
+            command, stdout=PIPE, cwd=None, variables=self._watchdog_variables
+        )
         self._processes.append(server)
         failure = _subprocesses.wait_for_failure(
             server, name="the server", program="comlad-server", has_script=False
@@ -189,6 +211,7 @@ class _Cluster:
         return str(event["address"].rpartition(":")[2])
 
     async def start_device(self, index: int, device: _DeviceCommand, port: str) -> None:
+        """Start a device process. `index` selects its link if the network is emulated."""
         host = "127.0.0.1" if self._network is None else self._network.server_host(index)
         command = list(device.arguments)
         if device.program:
@@ -212,7 +235,7 @@ class _Cluster:
             )
         except OSError as error:
             if error.errno == errno.EMFILE:
-                reason = f"cannot start {_name(device.ids)}: too many open files"
+                reason = f"cannot start {_describe_devices(device.ids)}: too many open files"
                 raise ProcessError(f"{reason}; increase ulimit -n or --per-process") from error
             reason = f"cannot start [attack] command {command!r} ({error})"
             raise ConfigError(reason, key="attack.command", code="unavailable") from error
@@ -220,10 +243,11 @@ class _Cluster:
         self._exits[device] = asyncio.create_task(self._device_failure(device, process))
 
     def _device_variables(self, device: _DeviceCommand, host: str, port: str) -> dict[str, str]:
-        variables = self._marker | {
+        variables = self._watchdog_variables | {
             "COMLAD_SERVER": f"{host}:{port}",
-            "no_grpc_proxy": host,  # it is local
-            "COMLAD_CACHE": "none",  # so that every run has the same setup bytes
+            "no_grpc_proxy": host,  # never reach the local server through a proxy
+            # Disable the cache, so that every run sends the same number of bytes during setup.
+            "COMLAD_CACHE": "none",
         }
         if not device.program:  # an external command cannot be given our options
             variables["COMLAD_DEVICE"] = write_ids(device.ids)
@@ -253,7 +277,7 @@ class _Cluster:
                 await self._check_server()
 
             await self._wait_for_scripts()
-            await asyncio.wait([failure], timeout=_LAST_EXIT_S)
+            await asyncio.wait([failure], timeout=_DEVICE_EXIT_WAIT_S)
             if failure.done():
                 _raise_if_failed(failure.result())
         finally:
@@ -261,7 +285,7 @@ class _Cluster:
             failure.cancel()
 
     async def _wait_for_scripts(self) -> None:
-        """Give the scripts that have confirmed the final model any time to save it."""
+        """Wait without a time limit for the scripts that received the final model to save it."""
         summary = _read_summary(self._directory)
         received = summary.get("final_model", {}).get("received", ())
         for device, process_exit in self._exits.items():
@@ -269,7 +293,9 @@ class _Cluster:
                 await asyncio.wait([process_exit])
             elif device.script and not process_exit.done():
                 fix = "if its script needs more time, see devices.always_await and final_wait_s"
-                logger.warning("stopping %s, which has not finished; %s", _name(device.ids), fix)
+                logger.warning(
+                    "stopping %s, which has not finished; %s", _describe_devices(device.ids), fix
+                )
 
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""
@@ -281,6 +307,7 @@ class _Cluster:
             raise
 
     async def _check_server(self) -> None:
+        """Wait for the server to exit, and raise ProcessError if it failed."""
         reason = await self._server_exit
         if reason is not None:
             server = self._processes[0]
@@ -291,7 +318,7 @@ class _Cluster:
         async for event in self._events:
             match event:
                 case {"event": "waiting", "devices": ids} if ids:
-                    logger.warning("still waiting for %s to connect", _name(ids))
+                    logger.warning("still waiting for %s to connect", _describe_devices(ids))
                     continue
                 case {"event": "downloading", "mb": sent, "of_mb": total}:
                     if sent < total:  # otherwise the devices are only loading their model
@@ -307,6 +334,7 @@ class _Cluster:
             self._watch(event)
 
     async def _first_failure(self) -> str | None:
+        """Return the first reason for ending the run, or None once all devices have exited."""
         for process_exit in asyncio.as_completed(self._exits.values()):
             reason = await process_exit
             if reason is not None:
@@ -321,25 +349,30 @@ class _Cluster:
                 orphan_killer = asyncio.create_task(_subprocesses.kill_orphans(process))
                 stack.callback(orphan_killer.cancel)
             reason = await _subprocesses.wait_for_failure(
-                process, name=_name(device.ids), program=device.program, has_script=has_script
+                process,
+                name=_describe_devices(device.ids),
+                program=device.program,
+                has_script=has_script,
             )
         if reason is None and self._has_started:
             return None
 
         is_running = self._has_started and read_summary(self._directory) is None
-        # A failed attack must end the run, which would otherwise appear to withstand it.
+        # The run may survive a failed training script. Any other failure must end it: if an attack
+        # crashed, the run would wrongly appear to withstand the attack.
         status = process.returncode or 0
-        has_script_left = has_script and (status == SCRIPT_FAILED or status < 0)
-        if reason and has_script_left and is_running:
+        has_script_failed = has_script and (status == SCRIPT_FAILED or status < 0)
+        if reason and has_script_failed and is_running:
             if self._failures.tolerates(device.ids[0], reason):
                 return None
             return reason
 
-        # An excluded device is expected to exit. Check the files, since the event may arrive later.
+        # A device that an audit has excluded is expected to exit. Read the findings from the files,
+        # because the server's event about the exclusion may not have arrived yet.
         excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
         if excluded.issuperset(device.ids):
             return None
-        return reason or f"{_name(device.ids)} exited before the run started"
+        return reason or f"{_describe_devices(device.ids)} exited before the run started"
 
 
 def _raise_if_failed(reason: str | None) -> None:
@@ -347,7 +380,7 @@ def _raise_if_failed(reason: str | None) -> None:
         raise ProcessError(reason)
 
 
-def _name(ids: Sequence[int]) -> str:
+def _describe_devices(ids: Sequence[int]) -> str:
     noun = "devices" if len(ids) > 1 else "device"
     return f"{noun} {write_ids(ids)}"
 
@@ -364,7 +397,7 @@ def _device_commands(
     experiment = prepared.experiment
     honest, byzantine = device_processes(experiment, per_process)
 
-    options = _security(keys)
+    options = _security_options(keys)
     options += [f"--code={path}" for path in code_directories(experiment)]
     audits_need_states = prepared.committed_states() is not None
     if experiment.local.optimizer is not None or audits_need_states:
@@ -373,7 +406,8 @@ def _device_commands(
     if prepared.device_source:
         options += ["--data", prepared.device_source]
 
-    # All data is on this machine, so any privacy noise may be simulated.
+    # All data is on this machine anyway, so the devices may simulate privacy with reproducible
+    # noise.
     honest_options = [*options, "--simulate-privacy"]
     if prepared.reporting:
         honest_options.append("--report")
@@ -431,7 +465,7 @@ def _external_commands(
     return [_DeviceCommand(ids, arguments) for ids in byzantine]
 
 
-def _security(keys: Path | None) -> list[str]:
+def _security_options(keys: Path | None) -> list[str]:
     return ["--insecure"] if keys is None else [f"--keys={keys.absolute()}"]
 
 
@@ -442,7 +476,11 @@ def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[
 
 
 def module_command(module: str, *options: str) -> list[str]:
-    """The command line of one of our programs. With -P, plug-ins resolve as in this process."""
+    """Return the command line that runs a comlad module at this process's log level.
+
+    Python's option -P keeps the working directory out of `sys.path`, so that the new process
+    resolves plugins in the same way as this one.
+    """
     if logger.isEnabledFor(logging.DEBUG):
         level = "debug"
     elif logger.isEnabledFor(logging.INFO):

@@ -1,4 +1,4 @@
-"""The training scripts of a run on one machine: their environment, start and failure."""
+"""Start the devices' training scripts on this machine, and decide what their failures mean."""
 
 import logging
 import os
@@ -20,7 +20,8 @@ from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
 
-STDERR = 2  # where scripts print, because standard output is reserved for the results
+# Scripts print to this file descriptor, because standard output is reserved for the results.
+STDERR = 2
 _JOIN_WARNING_S = 60.0
 
 
@@ -39,7 +40,10 @@ def script_environment(devices: Devices, device: int) -> dict[str, str]:
 class ScriptFailures:
     """Decides whether a run continues after a device's script has failed.
 
-    If `strict`, it never does: a study must not compare runs with different devices.
+    Args:
+        experiment: Determines how many devices the run needs.
+        strict: Whether every failure ends the run. Studies set this, because they must not compare
+            runs with different sets of devices.
     """
 
     def __init__(self, experiment: Experiment, strict: bool) -> None:
@@ -48,14 +52,15 @@ class ScriptFailures:
         self.devices: set[int] = set()  # those whose script has failed
 
     def tolerates(self, device: int, reason: str) -> bool:
-        """Record a failure; return True, with a warning, if the other devices suffice."""
+        """Record a failure. If enough devices remain, log a warning and return True."""
         devices = self._experiment.devices
         is_new = device not in self.devices
         self.devices.add(device)
 
         remaining = devices.count - len(self.devices)
         tolerated = devices.tolerated
-        if devices.missing == "fault":  # otherwise an absent device never lowers f
+        # With missing = "fault", each absent device uses up one of the tolerated Byzantine devices.
+        if devices.missing == "fault":
             tolerated = max(tolerated - len(self.devices), 0)
 
         required = max(devices.required_replies, 2 * tolerated + 1)
@@ -80,8 +85,8 @@ def running_scripts(
         strict: End the run if a script fails, even if enough devices remain.
 
     Raises:
-        ScriptError: A script failed before the first round or after the last; with `strict`, also
-            in between.
+        ScriptError: A script failed before the first round or after the last round. With `strict`,
+            a failure in any round raises it too.
     """
     experiment = prepared.experiment
     stage = prepared.method.local
@@ -93,14 +98,14 @@ def running_scripts(
     failures = ScriptFailures(experiment, strict=strict)
     scripts: list[_Script] = []
     with ExitStack() as stack:
-        marker = stack.enter_context(watchdog())
+        watchdog_variables = stack.enter_context(watchdog())
         for device in range(experiment.devices.count):
-            script = _Script(prepared, device, failures, check_signals, marker)
+            script = _Script(prepared, device, failures, check_signals, watchdog_variables)
             scripts.append(script)
             stack.callback(script.stop, "the run has stopped")
 
         for device, script in enumerate(scripts):
-            with _device_in_error(device):
+            with _naming_device(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
                 script.welcome(stage, device, key, experiment.rounds)
@@ -109,13 +114,14 @@ def running_scripts(
         yield
 
         for device, script in enumerate(scripts):
-            with _device_in_error(device):
-                if script.has_final_model:  # the others are stopped
+            with _naming_device(device):
+                if script.has_final_model:  # the exit stack stops the other scripts
                     script.wait()
 
 
 @contextmanager
-def _device_in_error(device: int) -> Iterator[None]:
+def _naming_device(device: int) -> Iterator[None]:
+    """Add the device ID to the message of a ScriptError that the block raises."""
     try:
         yield
     except ScriptError as error:
@@ -130,17 +136,17 @@ class _Script(ScriptProcess):
         prepared: Prepared,
         device: int,
         failures: ScriptFailures,
-        check: Callable[[], None],
-        marker: dict[str, str],
+        check_signals: Callable[[], None],
+        watchdog_variables: dict[str, str],
     ) -> None:
-        self._check = check
+        self._check_signals = check_signals
         self._warn_at = time.monotonic() + _JOIN_WARNING_S
         self._device = device
         self._failures = failures
         devices = prepared.experiment.devices
         super().__init__(
             devices.command or (),
-            script_environment(devices, device) | marker,
+            script_environment(devices, device) | watchdog_variables,
             stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,
@@ -149,7 +155,7 @@ class _Script(ScriptProcess):
         )
 
     def _still_waiting(self) -> None:
-        self._check()
+        self._check_signals()
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
             logger.warning("still waiting for device %d to call comlad.join", self._device)

@@ -5,8 +5,9 @@
         device = Popen(network.on_device(0, [...]))  # connects to network.server_host(0)
         network.start_clock()  # outages and traces count from here
 
-Every process has its own network namespace. Each link consists of two veth pairs, between which a
-relay process delays and drops packets. This needs neither netem nor /dev/net/tun.
+Every process has its own network namespace. Each link consists of two pairs of virtual Ethernet
+(veth) interfaces. A relay process forwards packets between the pairs, and delays or drops them.
+The emulator therefore needs neither the kernel's netem module nor /dev/net/tun.
 
 Read `_emulator.py` first, then `_relay.py`.
 """

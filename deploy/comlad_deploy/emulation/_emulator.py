@@ -16,16 +16,25 @@ from comlad_deploy.emulation._measurements import Measurements
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace, run_ip
 
 _FIRST_ADDRESS = IPv4Address("10.77.0.0")
-_ADDRESSES_PER_LINK = 4  # a /30 subnet: the server has its address 1, and the device its address 2
+# Each link is a /30 subnet, in which the server is host 1 and the device process is host 2.
+_ADDRESSES_PER_LINK = 4
 _MAX_LINKS = 2**14
 
 
 @dataclass(frozen=True, slots=True)
 class Emulator:
-    """A running emulated network. An `index` selects a device process and its link."""
+    """A running emulated network, in which each device process has one link to the server.
 
-    server: int  # the PID of the process that holds the server's namespace
-    devices: tuple[int, ...]  # the same for each device process
+    The methods select a link by `index`, the position of its process in the list passed to
+    `emulate`.
+
+    Attributes:
+        server: The PID of the holder process that keeps the server's namespace alive.
+        devices: The PID of the holder process of each device namespace.
+    """
+
+    server: int
+    devices: tuple[int, ...]
     _relay: Connection
 
     def on_server(self, command: list[str]) -> list[str]:
@@ -42,7 +51,10 @@ class Emulator:
         return str(_subnet(index) + 1)
 
     def start_clock(self) -> None:
-        """Start the outages, rewind the traces, and reset the timings but not the counters."""
+        """Make the current time the origin of the configured outages and bandwidth traces.
+
+        The time measurements are reset, but the packet counters are not.
+        """
         self._call("start_clock")
 
     def cut(self, index: int) -> None:
@@ -54,16 +66,18 @@ class Emulator:
         self._call("set_cut", index, False)
 
     def measure(self) -> Measurements:
-        """The current counters and timings; raises ComladError if the relay has failed."""
+        """Return the counters and timings so far. Raises ComladError if the relay has failed."""
         measurements: Measurements = self._call("measure")
         return measurements
 
     def check(self) -> None:
         """Raise ComladError if the relay has failed."""
+        # The relay never sends unasked, so the pipe is readable only if the relay has exited.
         if self._relay.poll():
             self.measure()
 
     def _call(self, *request: Any) -> Any:
+        """Send a request to the relay process, and return its response."""
         try:
             self._relay.send(request)
             return self._relay.recv()
@@ -84,7 +98,8 @@ def emulate(
     Args:
         processes: The device IDs of each process, or the number of single-device processes.
         seed: The seed of the packet loss and of the devices' positions in their traces.
-        lock_congestion: Forbid sockets to switch from the table's `congestion` to a different one.
+        lock_congestion: Whether to prevent sockets from switching to a TCP congestion control
+            algorithm other than `network.congestion`.
 
     Raises:
         ConfigError: A trace cannot be read, or this machine cannot emulate links.
@@ -95,25 +110,32 @@ def emulate(
     link_count = len(processes)
     require(1 <= link_count <= _MAX_LINKS, "the number of device processes", link_count, limit)
 
-    count = max(max(process) for process in processes) + 1
+    device_count = max(max(process) for process in processes) + 1
     with error_context("[network]"):
         if not isinstance(network, Network):
             network = Network.from_table(network)
-        network.check(count)
-    is_split = len(network.split(processes)) == len(processes)
-    require(is_split, "processes", processes, "must not mix devices of different groups")
-    links = network.links(count, seed)
+        network.check(device_count)
+    has_one_group_per_process = len(network.split(processes)) == len(processes)
+    require(
+        has_one_group_per_process,
+        "processes",
+        processes,
+        "must not mix devices of different groups",
+    )
+    links = network.links(device_count, seed)
     check_requirements()
 
     with ExitStack() as stack:
-        middle = stack.enter_context(create_namespace())
-        server = stack.enter_context(create_namespace(middle))
-        devices = [stack.enter_context(create_namespace(middle)) for _ in processes]
-        _connect(middle, server, devices, congestion=network.congestion, lock=lock_congestion)
+        relay_holder = stack.enter_context(create_namespace())
+        server = stack.enter_context(create_namespace(relay_holder))
+        devices = [stack.enter_context(create_namespace(relay_holder)) for _ in processes]
+        _connect(relay_holder, server, devices, congestion=network.congestion, lock=lock_congestion)
 
         control, relay_control = Pipe()
         with relay_control:
-            command = command_in(middle, [sys.executable, "-P", "-m", f"{__package__}._relay"])
+            command = command_in(
+                relay_holder, [sys.executable, "-P", "-m", f"{__package__}._relay"]
+            )
             relay = subprocess.Popen(command, stdin=relay_control.fileno(), start_new_session=True)
             stack.enter_context(relay)
         stack.enter_context(control)
@@ -129,41 +151,50 @@ def _subnet(index: int) -> IPv4Address:
 
 
 def _connect(
-    middle: int, server: int, devices: Sequence[int], congestion: str | None, lock: bool
+    relay_holder: int, server: int, devices: Sequence[int], congestion: str | None, lock: bool
 ) -> None:
-    """Connect the server's and each device's namespace to the relay's, which is in the middle."""
-    pairs = []
-    interfaces = {holder: ["link set lo up"] for holder in (server, *devices)}
-    routes: dict[int, list[str]] = {holder: [] for holder in interfaces}
+    """Connect the namespaces of the server and of each device to the relay's namespace.
+
+    Args:
+        relay_holder: The holder PID of the relay's namespace.
+        server: The holder PID of the server's namespace.
+        devices: The holder PID of each device namespace.
+        congestion: The TCP congestion control algorithm, or None for the system's default.
+        lock: Whether to prevent sockets from choosing a different algorithm.
+    """
+    veth_commands = []
+    interface_commands = {holder: ["link set lo up"] for holder in (server, *devices)}
+    route_commands: dict[int, list[str]] = {holder: [] for holder in interface_commands}
     algorithm = f"lock {congestion}" if lock else congestion
 
     def add_veth(
         holder: int, *, name: str, relay_port: str, subnet: IPv4Address, host: int
     ) -> None:
-        pairs.append(f"link add {relay_port} up type veth peer name {name} netns {holder}")
-        interfaces[holder] += [
+        veth_commands.append(f"link add {relay_port} up type veth peer name {name} netns {holder}")
+        interface_commands[holder] += [
             f"address add {subnet + host}/30 dev {name}",
-            # With one MAC address everywhere, no ARP is needed, which outages would disrupt.
+            # Outages would disrupt ARP. If all interfaces share one MAC address, ARP is not needed.
             f"link set {name} address 02:00:00:00:00:01 arp off",
             # By default, a veth carries and counts packets of up to 64 kB.
             f"link set {name} mtu 1500 gso_max_segs 1 up",
         ]
-        # Unlike the sysctl, a route can select any algorithm in any namespace.
-        routes[holder].append(f"route replace {subnet}/30 dev {name} congctl {algorithm}")
+        # Set the congestion control on the route, because the sysctl does not accept every
+        # algorithm in every namespace.
+        route_commands[holder].append(f"route replace {subnet}/30 dev {name} congctl {algorithm}")
 
     for index, device in enumerate(devices):
         subnet = _subnet(index)
         add_veth(server, name=f"device{index}", relay_port=f"server{index}", subnet=subnet, host=1)
         add_veth(device, name="eth0", relay_port=f"device{index}", subnet=subnet, host=2)
 
-    run_ip(middle, pairs)
-    for holder, lines in interfaces.items():
+    run_ip(relay_holder, veth_commands)
+    for holder, lines in interface_commands.items():
         run_ip(holder, lines)
 
     if not congestion:
         return
     try:
-        for holder, lines in routes.items():
+        for holder, lines in route_commands.items():
             run_ip(holder, lines)
     except ConfigError as error:
         key = "[network] congestion"

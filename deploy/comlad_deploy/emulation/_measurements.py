@@ -1,4 +1,4 @@
-"""The measurements of the relay: packet counts, the parts of a round, and its own accuracy."""
+"""The relay's measurements: packet counts, the duration of each part of a round, and its lag."""
 
 import struct
 from collections import Counter
@@ -18,9 +18,12 @@ _TCP = 6
 _SYN = 0x02
 _SEQUENCE_NUMBERS = 2**32  # TCP sequence numbers wrap around
 # Smaller packets are acknowledgements, or HTTP/2 pings and window updates.
-_MIN_DATA_PACKET = 180
+_MIN_DATA_PACKET_BYTES = 180
+# The parts of a round are reported only if the mean message has at least this size.
 _MIN_MESSAGE_BYTES = 256
-_MAX_LATE_SHARE = 0.05  # a run is flagged if the relay may have caused more of its time
+# A run is marked as distorted if the relay's lag may have caused more than this fraction of its
+# time.
+_MAX_ADDED_TIME_FRACTION = 0.05
 
 
 @dataclass(slots=True)
@@ -47,29 +50,32 @@ class Measurements:
 
 @dataclass(slots=True)
 class _Transfer:
+    """One download or upload. The times are in seconds, from `time.monotonic`."""
+
     start: float
-    end: float = 0.0
+    end: float = 0.0  # the time of the latest delivery; 0 until the first packet arrives
     busy_s: float = 0.0  # the time during which a packet was queued or being transmitted
     busy_until: float = 0.0
 
 
 class ExchangeTimer:
-    """Times the exchanges on a link: a download, followed by a pause and an upload.
+    """Times the exchanges on a link. An exchange is a download, a pause and an upload.
 
     It only reads packet headers, so it also works with TLS. A transfer starts when new data is sent
     in the opposite direction of the previous transfer.
     """
 
     def __init__(self, link: Link) -> None:
-        # Both are keyed by `is_up`.
+        # Both dicts are keyed by `is_up`. The second holds the TCP sequence number of the newest
+        # data packet in each direction.
         self._delays_s = {False: link.down.delay_s, True: link.up.delay_s}
-        self._sequences = {False: 0, True: 0}  # of the newest data packet
+        self._sequences = {False: 0, True: 0}
         self._download: _Transfer | None = None
         self._upload: _Transfer | None = None  # the answer to that download
         self._totals: Counter[str] = Counter()
 
     def reset(self, now: float) -> None:
-        """Forget everything before `now`, when the first model may already be on its way."""
+        """Discard the earlier measurements. A download that is in progress restarts at `now`."""
         self._totals.clear()
         if self._download is not None and self._upload is None:
             self._download = _Transfer(now, busy_until=now)
@@ -89,7 +95,7 @@ class ExchangeTimer:
             self._sequences[is_up] = sequence
         advance = (sequence - self._sequences[is_up]) % _SEQUENCE_NUMBERS
         is_new = 0 < advance < _SEQUENCE_NUMBERS // 2  # otherwise it is a retransmission
-        if size < _MIN_DATA_PACKET or not is_new:
+        if size < _MIN_DATA_PACKET_BYTES or not is_new:
             return
         self._sequences[is_up] = sequence
 
@@ -97,13 +103,21 @@ class ExchangeTimer:
             if self._download is not None and self._upload is None:
                 self._upload = _Transfer(time)
         elif self._download is None or self._upload is not None:  # the next exchange starts
-            self._totals.update(self._current())
+            self._totals.update(self._current_parts())
             self._download = _Transfer(time)
             self._upload = None
 
     def delivered(self, is_up: bool, sent: float, due: float, now: float, size: int) -> None:
-        """Observe a packet of `size` bytes that was due to leave the link at `due`."""
-        if size < _MIN_DATA_PACKET:
+        """Observe a packet that leaves the link.
+
+        Args:
+            is_up: Whether the packet travels from the device to the server.
+            sent: The time at which the packet entered the link.
+            due: The time at which the link model scheduled its delivery.
+            now: The time at which it was actually delivered.
+            size: The size of the IP packet in bytes.
+        """
+        if size < _MIN_DATA_PACKET_BYTES:
             return
         if not is_up and self._upload is not None:  # the download is over
             return
@@ -112,18 +126,21 @@ class ExchangeTimer:
             return
 
         departure = due - self._delays_s[is_up]
+
+        # The link was busy with this packet from when it was sent until it left the queue. Count
+        # only the part of that interval that earlier packets have not covered.
         transfer.busy_s += max(0.0, departure - max(sent, transfer.busy_until))
         transfer.end = now
         transfer.busy_until = max(departure, transfer.busy_until)
 
     def means(self) -> dict[str, float]:
-        """The mean seconds of each part of an exchange; empty if none is complete."""
+        """Return the mean seconds of each part of an exchange, or {} if no exchange is complete."""
         totals = self._totals.copy()
-        totals.update(self._current())
+        totals.update(self._current_parts())
         count = totals.pop("exchanges", 0)
         return {part: seconds / count for part, seconds in totals.items()}
 
-    def _current(self) -> dict[str, float]:
+    def _current_parts(self) -> dict[str, float]:
         """The parts of the current exchange in seconds; empty until both transfers have arrived."""
         down = self._download
         up = self._upload
@@ -148,9 +165,16 @@ def summarize(
     summary: Mapping[str, Any],
     records: Iterable["RoundRecord"],
 ) -> dict[str, Any]:
-    """The entries that an emulated run adds to its summary.json: "network", and any warnings.
+    """Return the entries that an emulated run adds to its summary.json.
 
-    `records` are the rounds that were measured, which excludes those before a resume.
+    Args:
+        measured: The result of `Emulator.measure` at the end of the run.
+        processes: The device IDs of each process, in the order of the links.
+        summary: The summary that the server wrote.
+        records: The rounds that ran on these links. Rounds before a resume must be left out.
+
+    Returns:
+        The entry "network" and, if the relay could not keep up, an extended entry "warnings".
     """
     round_seconds = []
     close_seconds = []
@@ -162,14 +186,14 @@ def summarize(
 
     # Small messages cannot be told apart from acknowledgements.
     message_bytes = min(layers["message"] for layers in summary["bytes"].values())
-    is_timed = message_bytes >= _MIN_MESSAGE_BYTES * summary["accepted"]
-    links = _link_entries(measured, processes, is_timed=is_timed)
+    has_reliable_timings = message_bytes >= _MIN_MESSAGE_BYTES * summary["accepted"]
+    links = _link_entries(measured, processes, is_timed=has_reliable_timings)
     late_s = measured.late_s
     overruns = measured.overruns
     network: dict[str, Any] = {"links": links, "late_seconds": late_s, "overruns": overruns}
 
     added_s = late_s  # an upper bound on the time that the relay added to the rounds
-    if rounds and is_timed and any(measured.seconds):
+    if rounds and has_reliable_timings and any(measured.seconds):
         slowest = dict(max(measured.seconds, key=lambda parts: sum(parts.values())))
         slowest["server"] = sum(close_seconds) / rounds
         other_s = max(0.0, total_s / rounds - sum(slowest.values()))
@@ -178,7 +202,7 @@ def summarize(
         added_s = min(added_s, rounds * (slowest["stalls"] + other_s))
 
     problems = []
-    if rounds and added_s > _MAX_LATE_SHARE * total_s:
+    if rounds and added_s > _MAX_ADDED_TIME_FRACTION * total_s:
         problems.append(f"delivered packets late for {late_s:.2g} s")
     if overruns:
         problems.append(f"lost {overruns:,} packets")

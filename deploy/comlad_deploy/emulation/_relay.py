@@ -1,8 +1,9 @@
 """The relay process, which applies the link model to every packet.
 
 It runs in a namespace with the interfaces server0, device0, server1, and so on, and takes commands
-from its stdin until that closes. A packet's schedule starts from the kernel's timestamp, so delays
-of this process do not accumulate, and all of them are visible as late deliveries.
+from its stdin until that closes. A packet's delivery time is computed from the time at which the
+kernel received it. If this process lags, the lag therefore does not accumulate, and it is always
+measured as a late delivery.
 """
 
 import heapq
@@ -36,12 +37,16 @@ _IP_AND_TCP_HEADER_BYTES = 40
 _MAX_FRAME_BYTES = 2048
 _ANCILLARY_BYTES = 64  # enough for the timestamp
 _MAX_WAIT_S = 60
-_BUFFER_BYTES = 2**24
-_READ_BATCH = 256  # packets from one socket, so that a busy link cannot starve the others
-# To save CPU time, packets are handled in batches: every 1% of the RTT, within these limits.
+_SOCKET_BUFFER_BYTES = 2**24
+# At most this many packets are read from a socket at once, so that a busy link cannot starve the
+# others.
+_MAX_PACKETS_PER_READ = 256
+# To save CPU time, packets are handled in batches. The interval between two batches is 1% of the
+# shortest round-trip time (RTT), clipped to these limits.
 _MIN_TICK_S = 0.0002
 _MAX_TICK_S = 0.001
-# A packet is late if it misses its time by more than both of these.
+# A packet is late if its delivery lags by more than both this many seconds and this fraction of the
+# RTT.
 _TOLERANCE_S = 0.002
 _TOLERANCE_OF_RTT = 0.05
 
@@ -52,31 +57,32 @@ class _Queue:
     def __init__(self, channel: Channel, seed: str) -> None:
         self._channel = channel
         self._random = Random(seed).random
-        self._current = replace(channel, outages=())  # outages begin with `start_clock`
+        self._active_channel = replace(channel, outages=())  # outages begin with `start_clock`
         self._epoch = time.monotonic()
-        self._waiting: deque[tuple[float, int]] = deque()  # departure and size
-        self._bytes = 0
+        # The departure time and the size in bytes of each queued packet, oldest first.
+        self._waiting: deque[tuple[float, int]] = deque()
+        self._queued_bytes = 0
 
     def start_clock(self, now: float) -> None:
-        self._current = self._channel
+        self._active_channel = self._channel
         self._epoch = now
 
     def arrival(self, now: float, size: int) -> float | None:
-        """The time at which a packet reaches the other end; None if it is dropped."""
-        channel = self._current
+        """Enqueue a packet of `size` bytes. Return its arrival time, or None if it is dropped."""
+        channel = self._active_channel
         waiting = self._waiting
         while waiting and waiting[0][0] <= now:
             _, departed_size = waiting.popleft()
-            self._bytes -= departed_size
+            self._queued_bytes -= departed_size
 
         is_down = channel.outages and channel.is_down(now - self._epoch)
-        if is_down or self._bytes + size > channel.queue_bytes:
+        if is_down or self._queued_bytes + size > channel.queue_bytes:
             return None
 
         start = waiting[-1][0] if waiting else now
         departure = self._epoch + channel.departure(start - self._epoch, size)
         waiting.append((departure, size))
-        self._bytes += size
+        self._queued_bytes += size
         return None if self._random() < channel.loss else departure + channel.delay_s
 
 
@@ -98,16 +104,19 @@ class Relay:
     """Forwards packets between the two interfaces of each link, delaying or dropping them."""
 
     def __init__(self, links: Sequence[Link], server: Link, seed: int) -> None:
-        self._poller = select.epoll()  # first, because select() needs a descriptor below 1024
-        # The queues of the server's link are shared. An unlimited one is skipped.
+        # Create the poller before the sockets, because select() needs a descriptor below 1024.
+        self._poller = select.epoll()
+        # All devices share the queues of the server's own link. A direction without any limit needs
+        # no queue.
         ingress = [] if server.up == Channel() else [_Queue(server.up, seed="")]
         egress = [] if server.down == Channel() else [_Queue(server.down, seed="")]
 
         self._links: list[tuple[_Path, _Path]] = []  # the uplink and the downlink
-        self._paths: dict[int, _Path] = {}  # by the descriptor of their source
+        # Maps the file descriptor of a source socket to its path.
+        self._paths: dict[int, _Path] = {}
         for index, link in enumerate(links):
-            server_port = _open(f"server{index}")
-            device_port = _open(f"device{index}")
+            server_port = _open_packet_socket(f"server{index}")
+            device_port = _open_packet_socket(f"device{index}")
             timer = ExchangeTimer(link)
             rtt_s = link.up.delay_s + link.down.delay_s
             tolerance_s = max(_TOLERANCE_S, _TOLERANCE_OF_RTT * rtt_s)
@@ -131,8 +140,9 @@ class Relay:
             self._paths[device_port.fileno()] = up
             self._paths[server_port.fileno()] = down
 
-        # A heap of the time of a packet's next step, a tiebreaker, and the other arguments of
-        # `_advance`. These are plain tuples because several are created for every packet.
+        # A heap of scheduled packets. Each entry holds the time of the packet's next step, a
+        # tiebreaker, and the remaining arguments of `_advance`. Plain tuples are used for speed,
+        # because every packet creates several entries.
         self._events: list[tuple[float, int, _Path, int, float, bytes]] = []
         shortest_s = min(link.up.delay_s + link.down.delay_s for link in links)
         self._tick_s = min(max(shortest_s / 100, _MIN_TICK_S), _MAX_TICK_S)
@@ -180,6 +190,7 @@ class Relay:
             path.is_cut = is_cut
 
     def measure(self) -> Measurements:
+        """Return the counters and timings of all links."""
         for path in self._paths.values():  # reading the statistics resets them
             statistics = path.source.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
             _, dropped = struct.unpack("II", statistics)
@@ -193,9 +204,10 @@ class Relay:
         )
 
     def _read(self, path: _Path) -> None:
+        """Read the packets that wait on a path's source socket, and schedule their first step."""
         offset = time.monotonic() - time.time()  # timestamps use the wall clock
         with suppress(OSError):  # no packet is left, or the interface is gone
-            for _ in range(_READ_BATCH):
+            for _ in range(_MAX_PACKETS_PER_READ):
                 frame, ancillary, _, _ = path.source.recvmsg(_MAX_FRAME_BYTES, _ANCILLARY_BYTES)
                 _, _, stamp = ancillary[0]
                 seconds, nanoseconds = _TIMESPEC.unpack(stamp)
@@ -203,7 +215,14 @@ class Relay:
                 heapq.heappush(self._events, (sent, next(self._order), path, 0, sent, frame))
 
     def _advance(self, due: float, path: _Path, step: int, sent: float, frame: bytes) -> None:
-        """Put a packet into the queue number `step` of its path, or deliver it after the last."""
+        """Move a packet one step along its path: into the next queue, or to the receiver.
+
+        Args:
+            due: The time for which this step was scheduled.
+            step: The number of queues that the packet has already passed.
+            sent: The time at which the packet entered the link.
+            frame: The packet, including its virtio and Ethernet headers.
+        """
         size = len(frame) - _IP_OFFSET
         counters = path.counters
         if step == 0:
@@ -233,18 +252,21 @@ class Relay:
             path.timer.delivered(path.is_up, sent=sent, due=due, now=now, size=size)
             late_from = due + path.tolerance_s
             if now > late_from:
+                # Overlapping delays of several packets are counted only once.
                 self._late_s += now - max(late_from, self._late_until)
                 self._late_until = now
 
 
-def _open(interface: str) -> socket.socket:
+def _open_packet_socket(interface: str) -> socket.socket:
     port = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     # A veth leaves checksums unfinished. The virtio header passes that fact on to the receiver.
     port.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
     port.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-    port.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)  # up to net.core.rmem_max
+    port.setsockopt(
+        socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES
+    )  # up to net.core.rmem_max
     with suppress(PermissionError):
-        port.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+        port.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _SOCKET_BUFFER_BYTES)
     port.bind((interface, _ETH_P_IP))
     return port
 
@@ -253,7 +275,8 @@ def main() -> None:
     with suppress(OSError):  # only root may raise its priority
         os.nice(-10)
         Path("/proc/self/autogroup").write_text("-10")  # this process has its own session
-    import resource  # not at the top, because Windows imports this module too
+    # Windows has no `resource` module but imports this file, so the import must be local.
+    import resource
 
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

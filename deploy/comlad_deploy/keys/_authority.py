@@ -1,5 +1,7 @@
 """Maintain the directory of a certificate authority (CA): issue keys, and revoke them.
 
+A *member* of a cluster is the server, a device, a group of devices on one host, or the watcher.
+
 If the CA certificate would expire before a new certificate, it is renewed with the same private
 key. A replaced key stays valid until it expires. `replaced.pem` keeps the certificates of such
 keys, so that revoking a member also revokes its earlier keys.
@@ -37,6 +39,8 @@ _MAX_DEVICES = 10**5
 
 
 class IssuedKey(NamedTuple):
+    """A member's key and certificate, as `make_keys` created or found them."""
+
     identity: PeerIdentity
     directory: Path  # to be copied to one host
     expires: datetime
@@ -44,6 +48,8 @@ class IssuedKey(NamedTuple):
 
 
 class RevokedKey(NamedTuple):
+    """A revoked key, with the dates of its revocation and of its certificate's expiry."""
+
     identity: PeerIdentity
     since: datetime
     expires: datetime
@@ -61,38 +67,45 @@ def make_keys(
     """Create any missing keys, and return the keys of the server, the devices and the watcher.
 
     Args:
+        directory: The CA's directory. Each member gets a subdirectory.
+        devices: The number of devices.
         groups: Ranges of device IDs, such as "0-3", that share a host and a key.
-        renew: Also replace existing keys and certificates, except the CA's.
+        days: The validity period of new certificates.
+        renew: Whether to also replace existing keys and certificates, except the CA's.
         now: The start of the validity period (default: the current time).
     """
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
     authority = open_authority(directory, now, days)
     revoked = revocations(directory, now)
-    signed = [identity_of(certificate) for certificate in valid(_signed(directory), revoked)]
+    signed_identities = [
+        identity_of(certificate) for certificate in valid(_signed_requests(directory), revoked)
+    ]
 
     keys = []
     for identity in identities:
-        if identity != WATCHER and any(identity.overlaps(other) for other in signed):
+        if identity != WATCHER and any(identity.overlaps(other) for other in signed_identities):
             logger.warning("skipping %s: a host's own key is already signed", identity)
             continue
 
-        member = directory / identity.directory
-        member.mkdir(mode=0o700, exist_ok=True)
-        write_key_file(member / "ca.pem", to_pem(authority.certificate))
-        is_new = renew or _needs_key(member, revoked)
+        member_directory = directory / identity.directory
+        member_directory.mkdir(mode=0o700, exist_ok=True)
+        write_key_file(member_directory / "ca.pem", to_pem(authority.certificate))
+        is_new = renew or _needs_key(member_directory, revoked)
         if is_new:
-            _remember_replaced(directory, member / "cert.pem")
+            _remember_replaced(directory, member_directory / "cert.pem")
             key = _x509.new_key()
             certificate = _x509.issue_certificate(
                 authority, key.public_key(), identity, now=now, validity=timedelta(days=days)
             )
-            write_key_file(member / "key.pem", to_pem(key), 0o600)
-            write_key_file(member / "cert.pem", to_pem(certificate))
+            write_key_file(member_directory / "key.pem", to_pem(key), 0o600)
+            write_key_file(member_directory / "cert.pem", to_pem(certificate))
         else:
-            certificate = certificates.check_keys(read_keys(member), identity)
+            certificate = certificates.check_keys(read_keys(member_directory), identity)
         keys.append(
-            IssuedKey(identity, member, expires=certificate.not_valid_after_utc, new=is_new)
+            IssuedKey(
+                identity, member_directory, expires=certificate.not_valid_after_utc, new=is_new
+            )
         )
 
     _copy_to_server(directory / "crl.pem")
@@ -100,6 +113,7 @@ def make_keys(
 
 
 def _remember_replaced(directory: Path, certificate_file: Path) -> None:
+    """Append a certificate that is about to be replaced to replaced.pem."""
     with suppress(ConfigError):  # there may be no valid certificate yet
         pem = to_pem(load_certificate(certificate_file))
         with (directory / "replaced.pem").open("ab") as replaced:
@@ -107,6 +121,7 @@ def _remember_replaced(directory: Path, certificate_file: Path) -> None:
 
 
 def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
+    """Return the identities of the server, of each device host, and of the watcher."""
     require(1 <= devices <= _MAX_DEVICES, "--devices", devices, f"must be from 1 to {_MAX_DEVICES}")
     ungrouped = set(range(devices))
     hosts: list[tuple[int, ...]] = []
@@ -123,7 +138,12 @@ def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
 
 
 def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Authority:
-    """Load or create a CA that stays valid for this many days."""
+    """Load or create the CA, and renew its certificate if it expires within `days` days.
+
+    Raises:
+        ConfigError: `days` is out of range, the CA's files are invalid, or the directory contains
+            unrelated files instead of a CA.
+    """
     require(1 <= days <= _AUTHORITY_DAYS, "--days", days, f"must be from 1 to {_AUTHORITY_DAYS}")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -145,7 +165,9 @@ def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Aut
 
 
 def _check_empty(directory: Path) -> None:
-    expected = key_directories(directory)  # they already exist if each is a mounted volume
+    # Empty member directories are allowed, because they exist beforehand if they are mounted
+    # volumes.
+    expected = key_directories(directory)
     for entry in sorted(directory.iterdir()):
         if entry.name not in expected or any(entry.iterdir()):
             message = f"{directory} contains {entry.name} but no ca.pem; use an empty directory"
@@ -170,7 +192,8 @@ def revoke_keys(directory: Path, members: str) -> None:
 
     A key shared by several devices is revoked for all of them. `make_keys` issues replacements.
     """
-    load_authority(directory)  # reports a wrong directory first
+    # Raise the error for a directory without a CA before checking `members`.
+    load_authority(directory)
     wanted = _parse_members(members)
     owners = {
         certificate.serial_number: identity_of(certificate) for certificate in issued(directory)
@@ -199,7 +222,7 @@ def revocations(
     """Update crl.pem, and return the revocation date of every serial number in it.
 
     The list is created if it is missing. The serial numbers in `added` are revoked as of `now`,
-    and so are the certificates that the server's audits have caught.
+    and so are the certificates of the devices that the server's audits have caught.
     """
     authority = load_authority(directory)
     file = directory / "crl.pem"
@@ -211,12 +234,12 @@ def revocations(
 
     if not file.exists():
         write(certificates.RevocationList())
-    old = certificates.read_revocation_list(file, to_pem(authority.certificate))
+    previous = certificates.read_revocation_list(file, to_pem(authority.certificate))
     caught = certificates.read_caught_keys(directory / SERVER.directory)
     dates = dict.fromkeys([*caught, *added], now)
-    dates.update(old.dates)  # an earlier revocation keeps its date
-    if len(dates) > len(old.dates):
-        write(certificates.RevocationList(old.number + 1, dates))
+    dates.update(previous.dates)  # an earlier revocation keeps its date
+    if len(dates) > len(previous.dates):
+        write(certificates.RevocationList(previous.number + 1, dates))
     return dates
 
 
@@ -270,13 +293,14 @@ def valid(
     ]
 
 
-def _signed(directory: Path) -> list[x509.Certificate]:
+def _signed_requests(directory: Path) -> list[x509.Certificate]:
+    """Load the certificates that were issued for signing requests (`comlad keys --sign`)."""
     return [load_certificate(file) for file in sorted(directory.glob("signed/*.pem"))]
 
 
 def issued(directory: Path) -> Iterator[x509.Certificate]:
-    """The signed, current and replaced certificates of all members."""
-    yield from _signed(directory)
+    """Yield every certificate that the CA has issued, including replaced and revoked ones."""
+    yield from _signed_requests(directory)
     for name in sorted(key_directories(directory)):
         file = directory / name / "cert.pem"
         if file.exists():

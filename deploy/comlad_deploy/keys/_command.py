@@ -17,8 +17,9 @@ from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocat
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_certificate
 
-# The options that each action accepts. If several actions are given, the first one is selected.
-_ACTIONS = {
+# Maps each action to the options that it accepts. If the user passes several actions, the one that
+# comes first in this table is selected.
+_OPTIONS_BY_ACTION = {
     "sign": ("for", "days", "replace", "fingerprint"),
     "install": ("fingerprint",),
     "devices": ("groups", "days", "renew", "revoke"),
@@ -42,7 +43,8 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
     """Run `comlad keys`, and return its output as text or JSON.
 
     Args:
-        options: The parsed command-line options. None, False and [] mean that one was not passed.
+        options: The parsed command-line options. An option that was not passed has the value None,
+            False or [].
 
     Raises:
         ConfigError: The options conflict, or the directory does not allow the action.
@@ -74,14 +76,17 @@ def _is_passed(value: Any) -> bool:
 
 
 def _select_action(passed: Mapping[str, Any]) -> str:
-    actions = [name for name in _ACTIONS if name in passed]
+    actions = [name for name in _OPTIONS_BY_ACTION if name in passed]
     if not actions:
-        raise ConfigError(f"pass one of --{', --'.join(_ACTIONS)}", key="--devices", code="missing")
+        raise ConfigError(
+            f"pass one of --{', --'.join(_OPTIONS_BY_ACTION)}", key="--devices", code="missing"
+        )
 
     action = actions[0]
-    unexpected = passed.keys() - {action, *_ACTIONS[action]}
+    unexpected = passed.keys() - {action, *_OPTIONS_BY_ACTION[action]}
     if unexpected:
-        key = "--" + min(unexpected).replace("groups", "group")
+        name = min(unexpected)
+        key = "--" + name.replace("groups", "group")  # argparse stores --group as "groups"
         raise ConfigError(f"{key} cannot be combined with --{action}", key=key, code="conflict")
     return action
 
@@ -98,7 +103,8 @@ def _request(directory: Path, *, as_json: bool) -> str:
 def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _KeyListing:
     options = dict(passed)
     now = datetime.now(UTC)
-    if "revoke" in options:  # first, so that --devices replaces the revoked keys
+    # Revoke before issuing, so that --devices replaces the revoked keys.
+    if "revoke" in options:
         _authority.revoke_keys(directory, options.pop("revoke"))
     if action == "init":
         _authority.open_authority(directory, now)
@@ -173,13 +179,13 @@ def _describe_keys(
 
     if keys and revoked:
         yield ""
-    for old in revoked:
+    for revoked_key in revoked:
         note = ""
-        if old.identity.count > 1:
+        if revoked_key.identity.count > 1:
             note += ", which they share"
-        if old.identity == SERVER:
+        if revoked_key.identity == SERVER:
             note += ", which devices still accept until it expires"
-        yield f"revoked on {old.since:%Y-%m-%d}: the key of {old.identity}{note}"
+        yield f"revoked on {revoked_key.since:%Y-%m-%d}: the key of {revoked_key.identity}{note}"
 
     if revoked:
         has_server = (directory / "server/key.pem").exists()

@@ -53,12 +53,13 @@ def sign_request(
     replace: bool = False,
     fingerprint: str | None = None,
 ) -> x509.Certificate:
-    """Sign NAME.csr, and write the certificate and that of the CA to NAME.crt.
+    """Sign the request NAME.csr, and write the new certificate and the CA's to NAME.crt.
 
     Args:
         directory: The directory of the CA.
         holder: The value of --for: device IDs, "server" or "watcher".
-        replace: Revoke the valid certificates that different keys have for this holder.
+        days: The validity period of the certificate.
+        replace: Whether to revoke the holder's valid certificates that belong to other keys.
         fingerprint: If given, the request's key must have this fingerprint.
 
     Raises:
@@ -73,24 +74,29 @@ def sign_request(
         raise _refused(out, "contains a private key; rename the request", "--sign", "exists")
 
     revoked = revocations(directory, now)
-    known = list(issued(directory))
-    same_key = [earlier for earlier in known if earlier.public_key() == key]
+    all_issued = list(issued(directory))
+    same_key = [earlier for earlier in all_issued if earlier.public_key() == key]
     _check_key_reuse(file, identity, same_key=same_key, revoked=revoked)
-    other_keys = [earlier for earlier in valid(known, revoked) if earlier.public_key() != key]
-    rivals = [earlier for earlier in other_keys if identity_of(earlier).overlaps(identity)]
-    if rivals and not replace and identity != WATCHER:  # there may be several watchers
-        problem = f"a different key has a valid certificate for {identity_of(rivals[0])}"
+    other_keys = [earlier for earlier in valid(all_issued, revoked) if earlier.public_key() != key]
+    conflicting = [earlier for earlier in other_keys if identity_of(earlier).overlaps(identity)]
+    if conflicting and not replace and identity != WATCHER:  # there may be several watchers
+        problem = f"a different key has a valid certificate for {identity_of(conflicting[0])}"
         raise ConfigError(f"{problem}; add --replace to revoke it", key="--for", code="exists")
 
     authority = open_authority(directory, now, days)
     certificate = _x509.issue_certificate(
         authority, key, identity, now=now, validity=timedelta(days=days)
     )
-    # Record it first: a certificate that the CA does not know cannot be revoked.
+    # Record the certificate before handing it out, because the CA can revoke only certificates that
+    # it has recorded.
     signed = directory / "signed"
     signed.mkdir(mode=0o700, exist_ok=True)
     write_key_file(signed / f"{certificate.serial_number:x}.pem", to_pem(certificate))
-    replaced = [rival.serial_number for rival in rivals] if replace else []
+    replaced = (
+        [earlier_certificate.serial_number for earlier_certificate in conflicting]
+        if replace
+        else []
+    )
     revocations(directory, now, added=replaced)
 
     bundle = to_pem(certificate) + to_pem(authority.certificate)
@@ -129,7 +135,17 @@ def _check_key_reuse(
 
 
 def install_certificate(directory: Path, file: Path, expected: str | None) -> x509.Certificate:
-    """Check and install the output of `sign_request`; `expected` is the CA's fingerprint."""
+    """Check a signed certificate, and install it next to the host's private key.
+
+    Args:
+        directory: The host's key directory, in which `create_request` was run.
+        file: The NAME.crt that `sign_request` wrote.
+        expected: The fingerprint that the CA must have, or None to skip that check.
+
+    Raises:
+        ConfigError: The file is damaged, comes from a different CA, belongs to a different key, or
+            is outside its validity period.
+    """
     data = read_file(file)
     ca_file = directory / "ca.pem"
     key_file = directory / "key.pem"
@@ -175,13 +191,18 @@ def _read_request(file: Path) -> _x509.PublicKey:
         is_usable = has_usable_size and key.public_numbers().e == _RSA_EXPONENT
     else:
         is_usable = isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in _CURVES
-    if not is_usable or _x509.to_der(key) not in request.tbs_certrequest_bytes:
+    if not is_usable or not _has_standard_encoding(key, request):
         problem = "has a weak or unsupported key; use P-256, P-384 or RSA (2048-4096 bits, e=65537)"
         raise _refused(file, problem, "--sign", "wrong-type")
 
     if not request.is_signature_valid:
         raise _refused(file, "has no valid SHA-2 signature; create it again", "--sign", "mismatch")
     return key
+
+
+def _has_standard_encoding(key: _x509.PublicKey, request: _x509.Request) -> bool:
+    """Return True if encoding the loaded key again gives the bytes that the request contains."""
+    return _x509.to_der(key) in request.tbs_certrequest_bytes
 
 
 def _check_fingerprint(name: str, actual: str, expected: str | None) -> None:

@@ -16,9 +16,11 @@ from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
 from comlad.errors import ConfigError
 from comlad_server.certificates import SERIAL_RANDOM_BITS, RevocationList
 
-_BACKDATED = timedelta(hours=1)  # so that hosts whose clock is behind accept a new certificate
-# The leading hex digits of a key's fingerprint that start its serial numbers. With the random
-# bits, a serial number fits in the 20 bytes that RFC 5280 allows.
+# Certificates become valid this long before they are issued, so that hosts whose clock is behind
+# accept them.
+_CLOCK_SKEW_MARGIN = timedelta(hours=1)
+# A serial number starts with this many hex digits of the key's fingerprint, followed by random
+# bits. Together they fit in the 20 bytes that RFC 5280 allows.
 _KEY_ID_DIGITS = 19
 
 PublicKey = CertificatePublicKeyTypes
@@ -27,6 +29,8 @@ Request = x509.CertificateSigningRequest
 
 
 class Authority(NamedTuple):
+    """The private key and the self-signed certificate of a certificate authority (CA)."""
+
     key: PrivateKey
     certificate: x509.Certificate
 
@@ -42,7 +46,7 @@ def issue_authority(key: PrivateKey, now: datetime, validity: timedelta) -> x509
     """
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     name = x509.Name.from_rfc4514_string(f"CN=comlad authority {identifier.digest.hex()[:16]}")
-    builder = _builder(name, key.public_key(), now, validity, is_ca=True)
+    builder = _certificate_builder(name, key.public_key(), now, validity, is_ca=True)
     return builder.issuer_name(name).sign(key, hashes.SHA256())
 
 
@@ -60,7 +64,7 @@ def issue_certificate(
     validity = min(validity, signer.not_valid_after_utc - now)
     subject = x509.Name.from_rfc4514_string(f"CN=comlad {identity.role}")
     return (
-        _builder(subject, key, now, validity, is_ca=False)
+        _certificate_builder(subject, key, now, validity, is_ca=False)
         .issuer_name(signer.subject)
         .add_extension(x509.ExtendedKeyUsage([purpose]), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
@@ -89,7 +93,7 @@ def issue_revocation_list(
 
 
 def identity_of(certificate: x509.Certificate) -> PeerIdentity:
-    """The member that a certificate of this CA names in its only URI."""
+    """Return the server, devices or watcher that a certificate names in its only URI."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
     return parse_identity(uri)
@@ -140,7 +144,7 @@ def load_key(path: Path) -> PrivateKey:
     return key
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, key: PublicKey, now: datetime, validity: timedelta, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     key_id = int(fingerprint(key)[:_KEY_ID_DIGITS], 16)
@@ -162,7 +166,7 @@ def _builder(
         .subject_name(subject)
         .public_key(key)
         .serial_number(serial_number)
-        .not_valid_before(now - _BACKDATED)
+        .not_valid_before(now - _CLOCK_SKEW_MARGIN)
         .not_valid_after(now + validity)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(
