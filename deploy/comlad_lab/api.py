@@ -55,7 +55,7 @@ _CHECKPOINT_EVERY = 50  # the default of `comlad run`
 
 
 @contextmanager
-def _short_errors() -> Iterator[None]:
+def _without_error_chain() -> Iterator[None]:
     """Re-raise a ConfigError without its long chain of context errors."""
     try:
         yield
@@ -66,7 +66,7 @@ def _short_errors() -> Iterator[None]:
         raise ConfigError(str(error), key=error.key, code=error.code) from cause
 
 
-@_short_errors()
+@_without_error_chain()
 @restoring_torch_threads()
 def run(
     experiment: Mapping[str, Any] | str | os.PathLike[str],
@@ -110,11 +110,11 @@ def run(
         raise ConfigError("report=True requires data=PATH", key="data", code="missing")
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
-    is_local = engine == "inprocess"
-    if on_round and not is_local:
+    is_inprocess = engine == "inprocess"
+    if on_round and not is_inprocess:
         raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
 
-    prepared = _prepare(experiment, changes, is_local=is_local)
+    prepared = _prepare(experiment, changes, is_inprocess=is_inprocess)
     settings = RunSettings(
         engine=engine,
         data=data,
@@ -156,17 +156,17 @@ def _prepare(
     experiment: Mapping[str, Any] | str | os.PathLike[str],
     changes: Mapping[str, Any] | None,
     *,
-    is_local: bool,
+    is_inprocess: bool,
 ) -> Prepared:
     """Read an experiment from a dict or a file, apply the changes, and prepare it."""
-    assignments = _assignments(changes, is_local)
+    assignments = _assignments(changes, is_inprocess)
     if isinstance(experiment, Mapping):
-        tables = changed_tables(_plain(experiment, is_local), assignments, Path.cwd())
+        tables = changed_tables(_to_toml_value(experiment, is_inprocess), assignments, Path.cwd())
         return prepare(read_experiment(tables, Path.cwd()))
     return prepare(read_experiment_file(Path(experiment), assignments))
 
 
-@_short_errors()
+@_without_error_chain()
 @restoring_torch_threads()
 def study(
     study: Mapping[str, Any] | str | os.PathLike[str],
@@ -199,9 +199,11 @@ def study(
     from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
     source = (
-        _plain(study, is_local=False) if isinstance(study, Mapping) else find_study(Path(study))
+        _to_toml_value(study, is_inprocess=False)
+        if isinstance(study, Mapping)
+        else find_study(Path(study))
     )
-    assignments = _assignments(changes, is_local=False)
+    assignments = _assignments(changes, is_inprocess=False)
     definition = Changes(assignments, seeds, pdf=pdf).read_checked(source)
 
     directory = Path("out", definition.name) if out is None else Path(out)
@@ -222,9 +224,11 @@ class FinishedRun:
     Attributes:
         metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
         site_metrics: The latest metrics that each device reported, by device id.
-        best_model: The model that [evaluation] minimize or maximize selected, if any.
-        model: The final model, shape (Q,); float64, or float32 for a neural network.
-        buffers: Its buffers, such as BatchNorm statistics, shape (B,); empty if it has none.
+        best_model: The best model by `evaluation.minimize` or `evaluation.maximize`, or None if
+            neither is set.
+        model: The Q parameters of the final model, shape (Q,). The dtype is float64, or float32
+            for a neural network.
+        buffers: The model's B buffer values, such as BatchNorm statistics; shape (B,), B ≥ 0.
         summary: The contents of summary.json.
     """
 
@@ -313,7 +317,14 @@ class FinishedStudy:
         return self._report.latex()
 
     def figure(self, name: str = "curves") -> "StyledFigure":
-        """Draw one of the study's figures, given its file name without the extension."""
+        """Draw one of the study's figures.
+
+        Args:
+            name: The name of the figure's file without the extension.
+
+        Raises:
+            ConfigError: The study has no figure with this name.
+        """
         return self._report.figure(name)
 
     def _repr_markdown_(self) -> str:
@@ -324,34 +335,34 @@ class FinishedStudy:
     __repr__ = _repr_markdown_
 
 
-def _plain(value: Any, is_local: bool, key: str = "") -> Any:
+def _to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
     """Convert a value to its TOML equivalent, dropping keys whose value is None.
 
-    The `key` determines the family of a component such as `Krum()`. If all runs happen in this
-    process (`is_local`), a component may be of any class.
+    The `key` determines the family of a component such as `Krum()`. If `is_inprocess` is true,
+    no other process has to import the component, so its class may be defined anywhere.
     """
     if isinstance(value, Aggregation):
-        rule = _plain(value.rule, is_local, key)
-        preaggregators = _plain({"before": value.before}, is_local)
+        rule = _to_toml_value(value.rule, is_inprocess, key)
+        preaggregators = _to_toml_value({"before": value.before}, is_inprocess)
         return rule | preaggregators
     if isinstance(value, Mapping):
         table = {}
         for name, item in value.items():
             if item is not None:
-                table[str(name)] = _plain(item, is_local, key=str(name))
+                table[str(name)] = _to_toml_value(item, is_inprocess, key=str(name))
         return table
     if isinstance(value, list | tuple | range):
-        return [_plain(item, is_local, key) for item in value]
+        return [_to_toml_value(item, is_inprocess, key) for item in value]
     if isinstance(value, os.PathLike):
         return str(Path(value).absolute())
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
 
     is_scalar = isinstance(value, str | int | float)
-    return value if is_scalar else _component_table(value, is_local, key)
+    return value if is_scalar else _component_table(value, is_inprocess, key)
 
 
-def _assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]:
+def _assignments(changes: Mapping[str, Any] | None, is_inprocess: bool) -> list[str]:
     """Convert overrides such as {"step.learning_rate": 0.1} to --set assignments.
 
     As in a study axis, a dict without a `kind` changes only the keys that it contains.
@@ -363,14 +374,14 @@ def _assignments(changes: Mapping[str, Any] | None, is_local: bool) -> list[str]
             raise ConfigError(message, key=key)
         if isinstance(value, Mapping) and not replaces_table(key, value):
             nested = {f"{key}.{name}": item for name, item in value.items()}
-            assignments += _assignments(nested, is_local)
+            assignments += _assignments(nested, is_inprocess)
         else:
-            toml = _inline(_plain(value, is_local, key))
+            toml = _format_inline_toml(_to_toml_value(value, is_inprocess, key))
             assignments.append(f"{key}={toml}")
     return assignments
 
 
-def _component_table(component: Any, is_local: bool, key: str) -> Any:
+def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
     """Convert a component such as `Krum()` to the table that configures it."""
     last_key = key.rpartition(".")[2]
     family = "preaggregators" if last_key == "before" else f"{last_key}s"
@@ -382,14 +393,15 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
         raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
 
     registry.admit(component)
-    table = _plain(registry.write(component), is_local)
+    table = _to_toml_value(registry.write(component), is_inprocess)
     class_name = type(component).__name__
-    if not is_local and table["kind"] in registry.admitted:
+    if not is_inprocess and table["kind"] in registry.admitted:
         fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
         message = f"{key}: other processes cannot import {class_name}; {fix}"
         raise ConfigError(message, key=key, code="conflict")
 
     # The run rebuilds the component from the table, which contains only the dataclass fields.
+    # Reject a component with any other scalar attribute that the rebuilt one would lose.
     for name, value in getattr(component, "__dict__", {}).items():
         if name in table or not isinstance(value, int | float | str | np.generic):
             continue
@@ -400,13 +412,16 @@ def _component_table(component: Any, is_local: bool, key: str) -> Any:
     return table
 
 
-def _inline(value: Any) -> str:
+def _format_inline_toml(value: Any) -> str:
     """Format a value as single-line TOML; tomli_w cannot write inline tables."""
     if isinstance(value, dict):
-        pairs = [f"{_inline(key)} = {_inline(item)}" for key, item in value.items()]
+        pairs = [
+            f"{_format_inline_toml(key)} = {_format_inline_toml(item)}"
+            for key, item in value.items()
+        ]
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, list):
-        return "[" + ", ".join(_inline(item) for item in value) + "]"
+        return "[" + ", ".join(_format_inline_toml(item) for item in value) + "]"
     if isinstance(value, float):
         return repr(value)  # TOML spells inf and nan as Python does, unlike JSON
     return json.dumps(value, ensure_ascii=False)

@@ -18,7 +18,7 @@ from comlad_lab.commands import COMMANDS, Command
 
 logger = logging.getLogger(__name__)
 
-_INTERRUPTED = 130  # the exit status that shells use for Ctrl-C
+_INTERRUPTED_STATUS = 130  # the exit status that shells use for Ctrl-C
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -31,11 +31,11 @@ def main(arguments: list[str] | None = None) -> None:
     keep_freed_memory()
 
     try:
-        with exit_in_time(_INTERRUPTED, _print_error):
+        with exit_in_time(_INTERRUPTED_STATUS, _print_error):
             _call(options.pop("command"), options)
     except KeyboardInterrupt:
         _print_error("interrupted; the results so far are kept")
-        sys.exit(_INTERRUPTED)
+        sys.exit(_INTERRUPTED_STATUS)
     except BrokenPipeError:  # for example when piped into head
         sys.stderr.close()
         sys.exit(1)
@@ -59,6 +59,7 @@ def _exit_status(error: Exception) -> int:
 
 
 def _call(command: Command, options: dict[str, Any]) -> None:
+    """Import a subcommand's function, call it with the options, and print what it returns."""
     require_packages(f"the command {command.name}", *command.packages)
     if "set" in options:
         options["assignments"] = options.pop("set")
@@ -77,6 +78,8 @@ def completion_script(shell: str) -> str:
     import shtab
 
     parser = _parser()
+    # argparse has no public way to list the subparsers. They are the choices of the only action
+    # whose choices are a dict.
     subparsers = next(
         action.choices for action in parser._actions if isinstance(action.choices, dict)
     )

@@ -22,10 +22,10 @@ class Command:
         function: "MODULE:NAME". It is imported on use, so that other commands start quickly.
         summary: The line in `comlad --help`.
         description: The paragraph in the command's own help.
-        options: Each one adds an argument to the command's parser.
+        options: Functions that each add an argument to the command's parser.
         packages: The optional modules that the function requires.
-        settings: The name in --set of each supported experiment key; None if the command accepts
-            all keys of an experiment.
+        settings: Maps each experiment key that the command supports to the name that its --set
+            option uses. None means that the command accepts all keys of an experiment.
     """
 
     def __init__(
@@ -70,6 +70,7 @@ def flag(name: str, help: str, dest: str | None = None, action: str = "store_tru
 STUDY_PACKAGES = ("matplotlib", "rich", "scipy")
 TRACKERS = ("tensorboard", "mlflow", "wandb")
 _ENGINES = ("processes", "inprocess")
+# Maps experiment keys to their names in `comlad split --set`.
 _SPLIT_KEYS = {
     "seed": "data_seed",
     "problem.split": "split",
@@ -79,7 +80,7 @@ _SPLIT_KEYS = {
 _JSON = flag("--json", "print the output as JSON", dest="as_json")
 _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)", type=int)
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
-_RUN = option("directory", "DIR", "output directory of the run", type=Path)
+_RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=Path)
 
 COMMANDS = (
     Command(
@@ -306,7 +307,7 @@ COMMANDS = (
         "Summarize a run: its metrics, each device's traffic by layer, and missing, rejected and "
         "stray (late or duplicate) replies. Writes report.txt, report.json and a dashboard, "
         "dashboard.html.",
-        _RUN,
+        _RUN_DIRECTORY,
         option("--out", "DIR", "output directory (default: the run's directory)", type=Path),
         option("--wait", "SECONDS", "time to wait for the run to end", type=float, default=0),
         flag("--replay", "replay the run in one process; exit with status 1 if the model differs"),
@@ -320,7 +321,7 @@ COMMANDS = (
         "verify the log and findings of an audited run",
         "Check that the log of an audited run is unmodified, and recompute the update of each "
         "device that failed an audit. Exits with status 1 if a check fails.",
-        _RUN,
+        _RUN_DIRECTORY,
         option(
             "--rounds",
             "K",

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
 
-# The label and color of the bytes that each layer adds.
+# Maps each protocol layer to the legend label and the color of the bytes that it adds.
 LAYERS = {
     "payload": ("payload: values and indices", "#0072B2"),
     "message": ("message: protobuf fields", "#009E73"),
@@ -38,8 +38,8 @@ _STYLE: Any = matplotlib.rc_params_from_file(
 )
 
 # The character width and line height of a caption.
-_CHARACTER_INCHES = 0.066
-_CAPTION_INCHES = 0.145
+_CHARACTER_WIDTH_INCHES = 0.066
+_LINE_HEIGHT_INCHES = 0.145
 
 
 class StyledFigure(Figure):
@@ -59,15 +59,18 @@ class StyledFigure(Figure):
     def add_heading(self, title: str, caption: str) -> None:
         """Write a title and a caption above everything that has been drawn."""
         box = self.get_tightbbox()  # in inches
-        columns = round(max(box.width, 6) / _CHARACTER_INCHES)
-        paragraphs = [fill(line, columns, break_on_hyphens=False) for line in caption.splitlines()]
+        characters_per_line = round(max(box.width, 6) / _CHARACTER_WIDTH_INCHES)
+        paragraphs = [
+            fill(line, characters_per_line, break_on_hyphens=False) for line in caption.splitlines()
+        ]
         wrapped_caption = "\n".join(paragraphs)
-        wrapped_title = fill(title, round(0.75 * columns))  # its font is larger
+        wrapped_title = fill(title, round(0.75 * characters_per_line))  # its font is larger
 
-        # Cropping the figure shifts coordinates in inches, but not fractions of the figure.
+        # Position the texts in fractions of the figure, because cropping the figure when it is
+        # saved would shift coordinates in inches.
         left = box.x0 / self.get_figwidth()
         caption_bottom = (box.y1 + 0.12) / self.get_figheight()
-        caption_inches = 0.04 + _CAPTION_INCHES * len(wrapped_caption.splitlines())
+        caption_inches = 0.04 + _LINE_HEIGHT_INCHES * len(wrapped_caption.splitlines())
         title_bottom = caption_bottom + caption_inches / self.get_figheight()
 
         self.text(left, caption_bottom, wrapped_caption, va="bottom", fontsize=8.5, color="#555555")

@@ -17,16 +17,16 @@ if TYPE_CHECKING:  # matplotlib is optional
 
     from comlad_lab.figures import StyledFigure
 
-_MAX_IN_LEGEND = 20
+_MAX_CLASSES_IN_LEGEND = 20
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ClassCounts:
-    """The number of training samples per subset and class."""
+    """The number of training samples of each class in each subset of the training data."""
 
     counts: NDArray[np.intp]  # shape (subsets, classes)
     classes: tuple[str, ...]
-    is_by_device: bool  # device i trains only on subset i, in every round
+    is_by_device: bool  # True if device i trains only on subset i in every round
     byzantine: frozenset[int]  # the subsets that belong to Byzantine devices
 
 
@@ -57,7 +57,7 @@ def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
 
 
 def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
-    """Draw one bar per device, stacked by class, in one panel per title.
+    """Draw one bar per device, stacked by class. `panels` maps each panel's title to its counts.
 
     Raises:
         ConfigError: No panel has class counts.
@@ -83,7 +83,7 @@ def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
         for number, (title, data) in enumerate(shown.items(), start=1):
             axes = figure.add_subplot(len(shown), 1, number, ylabel="training samples")
             _draw_panel(axes, title, data, colors)
-        if len(classes) <= _MAX_IN_LEGEND:
+        if len(classes) <= _MAX_CLASSES_IN_LEGEND:
             handles = [Patch(color=color, label=label) for label, color in colors.items()]
             handles.reverse()  # the order in which the bars are stacked
             figure.axes[0].legend(

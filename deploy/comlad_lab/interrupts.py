@@ -14,10 +14,11 @@ T = TypeVar("T")
 
 @contextmanager
 def defer_interrupts() -> Iterator[Callable[[], None]]:
-    """Defer signals: the yielded function raises KeyboardInterrupt if one has arrived.
+    """Defer signals until the caller reaches a point at which it can stop safely.
 
-    A second signal raises KeyboardInterrupt immediately. It is raised only once, so that further
-    signals cannot stop an interrupted run from writing its results.
+    Yields a function that raises KeyboardInterrupt if a signal has arrived. A second signal raises
+    KeyboardInterrupt immediately. The exception is raised only once, so that further signals cannot
+    stop an interrupted run from writing its results.
     """
     received = False
     raised = False
@@ -43,11 +44,13 @@ def interrupt_on_signals() -> AbstractContextManager[None]:
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine; the first signal cancels it and raises KeyboardInterrupt.
+    """Run a coroutine to completion, and return its result.
 
-    Another Ctrl-C also cancels its cleanup.
+    The first signal cancels the coroutine and raises KeyboardInterrupt. Pressing Ctrl-C again also
+    cancels the coroutine's cleanup.
     """
-    # Completes with a function that cancels the work from a different thread.
+    # Once the work has started, this future holds a function with which another thread can cancel
+    # it.
     canceller: Future[Callable[[], object]] = Future()
 
     async def run() -> T:
@@ -65,7 +68,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
         except asyncio.CancelledError as error:
             raise KeyboardInterrupt from error
 
-    if not _has_loop():
+    if not _has_running_loop():
         return asyncio.run(run())
     with ThreadPoolExecutor(1) as thread:  # a notebook's main thread already runs an event loop
         try:
@@ -77,7 +80,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
             raise
 
 
-def _has_loop() -> bool:
+def _has_running_loop() -> bool:
     with suppress(RuntimeError):
         return asyncio.get_running_loop().is_running()
     return False

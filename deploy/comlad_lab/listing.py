@@ -19,6 +19,7 @@ from comlad.network import PROFILES
 from comlad.problems import PROBLEMS
 from comlad.steps import STEPS
 
+# Maps the name of each family of components, such as "aggregators", to its registry.
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.family: registry
     for registry in (
@@ -81,7 +82,10 @@ def _describe_family(registry: Registry[Any]) -> Iterator[dict[str, Any]]:
 
 
 def describe_component(registry: Registry[Any], kind: str) -> dict[str, Any]:
-    """Describe a component as JSON; if it cannot be loaded, its summary is the error."""
+    """Return the kind, summary, package and parameters of a component as JSON-compatible values.
+
+    If the component cannot be loaded, the summary is the error message and the package is "broken".
+    """
     try:
         component = registry.lookup(kind)
     except ConfigError as error:
@@ -93,7 +97,8 @@ def describe_component(registry: Registry[Any], kind: str) -> dict[str, Any]:
     package = component.__module__.partition(".")[0]
     hints = get_type_hints(component)
     parameters = {
-        field.name: _parameter(hints[field.name], field.default) for field in fields(component)
+        field.name: _describe_parameter(hints[field.name], field.default)
+        for field in fields(component)
     }
     return {"kind": kind, "summary": summary, "package": package, "parameters": parameters}
 
@@ -102,11 +107,11 @@ def _describe_profile(name: str) -> dict[str, Any]:
     settings = PROFILES[name]._asdict()
     source = settings.pop("source")
     summary = f"A link for [network] profile. Source: {source}."
-    parameters = {key: _parameter(type(value), value) for key, value in settings.items()}
+    parameters = {key: _describe_parameter(type(value), value) for key, value in settings.items()}
     return {"kind": name, "summary": summary, "package": "comlad", "parameters": parameters}
 
 
-def _parameter(hint: Any, default: Any) -> dict[str, Any]:
+def _describe_parameter(hint: Any, default: Any) -> dict[str, Any]:
     value = None if default is MISSING else default
     return {"type": _type_name(hint), "required": default is MISSING, "default": value}
 

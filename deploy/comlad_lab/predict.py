@@ -21,7 +21,18 @@ _RUN_DIRECTORIES = (AUDITS, EXPORTED, "checkpoints")
 
 
 def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> None:
-    """Write the predictions to `out` or stdout. In CSV mode, the metrics go to stderr."""
+    """Apply the final model of a run to new samples, and write the predictions.
+
+    Args:
+        run: The output directory of the run.
+        data: The samples, such as the path of a .csv file. Labels are optional.
+        out: The file for the predictions, or None for stdout.
+        as_json: Whether to write JSON that includes the metrics. Otherwise the predictions are
+            written as CSV, and the metrics are printed to stderr.
+
+    Raises:
+        ConfigError: The model or the samples cannot be read, or `out` would overwrite them.
+    """
     if out is not None:
         _check_not_an_input(out, run, Path(data))
 

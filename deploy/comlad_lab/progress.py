@@ -16,9 +16,9 @@ from comlad.runs import describe_metrics, site_metrics
 # Updates the display with the number of finished steps and a description.
 Show = Callable[[int, str], object]
 
-_REFRESH_S = 0.2
-_LINE_S = 30.0
-_FORMATS = {
+_NOTEBOOK_REFRESH_S = 0.2
+_LINE_INTERVAL_S = 30.0
+_METRIC_FORMATS = {
     "loss": ".4g",
     "held_out_loss": ".4g",
     "accuracy": ".3f",
@@ -32,19 +32,23 @@ _MAX_SITE_METRICS = 3
 def progress(
     name: str, rounds: int, hidden: bool = False, is_slow: bool = False
 ) -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Show the progress of a run; yields the callback for its events.
+    """Show the progress of a run, and yield the callback that receives the run's events.
 
-    Without a terminal, only a slow run prints progress: one line every 30 seconds.
+    Args:
+        name: The name of the run.
+        rounds: The number of planned rounds.
+        hidden: Whether to show nothing.
+        is_slow: Whether to print a line every 30 seconds if there is no terminal or notebook.
     """
     display = None if hidden else progress_bar(rounds)
     if display is None and is_slow and not hidden:
-        display = _lines(rounds)
+        display = _periodic_lines(rounds)
     if display is None:
         yield lambda event: None
         return
 
     done = 0
-    discarded = 0
+    discarded = 0  # the rounds that rollbacks have undone
     texts = {"name": name}
 
     def watch(event: dict[str, Any]) -> None:
@@ -76,7 +80,7 @@ def _metric_texts(event: dict[str, Any]) -> dict[str, str]:
     """Format the metrics of a round's event, by name."""
     values = {**event.get("metrics", {}), **event}
     texts = {}
-    for metric, number_format in _FORMATS.items():
+    for metric, number_format in _METRIC_FORMATS.items():
         if metric in values:
             value = math.nan if values[metric] is None else values[metric]
             texts[metric] = f"{metric} {value:{number_format}}"
@@ -88,7 +92,7 @@ def _metric_texts(event: dict[str, Any]) -> dict[str, str]:
 
 
 def progress_bar(total: int) -> AbstractContextManager[Show] | None:
-    """A progress bar for the notebook or terminal; None if there is neither."""
+    """Return a progress bar with `total` steps, or None without a notebook or a terminal."""
     if "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel"):
         return _notebook_bar(total)
     if sys.stderr.isatty() and find_spec("rich"):
@@ -114,7 +118,7 @@ def _terminal_bar(total: int) -> Iterator[Show]:
 
 
 @contextmanager
-def _lines(rounds: int) -> Iterator[Show]:
+def _periodic_lines(rounds: int) -> Iterator[Show]:
     started = time.monotonic()
     ended = Event()
     line = ""
@@ -124,7 +128,7 @@ def _lines(rounds: int) -> Iterator[Show]:
         line = f"{done} of {rounds} rounds: {text}"
 
     def repeat() -> None:
-        while not ended.wait(_LINE_S):
+        while not ended.wait(_LINE_INTERVAL_S):
             print(f"{time.monotonic() - started:.0f} s, {line}", file=sys.stderr)
 
     Thread(target=repeat, daemon=True).start()
@@ -136,7 +140,7 @@ def _lines(rounds: int) -> Iterator[Show]:
 
 @contextmanager
 def _notebook_bar(total: int) -> Iterator[Show]:
-    """A plain HTML bar, because those of rich and tqdm require ipywidgets."""
+    """Show a plain HTML progress bar. The notebook bars of rich and tqdm require ipywidgets."""
     from IPython.display import display
 
     empty = {"text/html": "", "text/plain": ""}
@@ -147,7 +151,7 @@ def _notebook_bar(total: int) -> Iterator[Show]:
         nonlocal due
         now = time.monotonic()
         if now >= due:
-            due = now + _REFRESH_S
+            due = now + _NOTEBOOK_REFRESH_S
             text = f"{done}/{total} {text}"
             bar = f'<progress value="{done}" max="{total}"></progress> {escape(text)}'
             handle.update({"text/html": bar, "text/plain": text}, raw=True)

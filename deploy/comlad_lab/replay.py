@@ -22,11 +22,11 @@ from comlad.runs import (
 from comlad.session import Simulation
 from comlad_deploy.scripts import running_scripts
 
-_ATTACKER_MEMORY = (
+_ATTACKER_STATE_LIMITATION = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
     "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
 )
-_SCRIPT_MEMORY = (
+_SCRIPT_STATE_LIMITATION = (
     "a replay is exact only if the script is deterministic, and if no script with an optimizer "
     "state or a random generator has missed a round or was restarted"
 )
@@ -34,14 +34,23 @@ _SCRIPT_MEMORY = (
 
 @dataclass(frozen=True, slots=True)
 class ReplayResult:
-    """The comparison of a replay with its recorded run; `str` explains it in one line."""
+    """The comparison of a replay with its recorded run. `str` explains it in one line.
 
-    equal: bool  # the replay produced the recorded model
+    Attributes:
+        equal: Whether the replay produced exactly the recorded model.
+        model_sha256: The digest of the model that the replay produced.
+        absences: The number of missing and rejected replies, which the replay also omitted.
+        changed_data: The IDs of the devices whose sample count has changed since the run.
+        decoding: A sentence about the rounds that only one of the two runs could decode, or "".
+        limitation: A sentence about why this run may not be exactly replayable, or "".
+    """
+
+    equal: bool
     model_sha256: str
-    absences: int  # the missing and rejected replies, which the replay also omitted
-    changed_data: Sequence[int]  # the devices whose sample count has changed since the run
-    decoding: str  # from `describe_decoding`
-    limitation: str  # why this run's record may not suffice; empty if the models are equal
+    absences: int
+    changed_data: Sequence[int]
+    decoding: str
+    limitation: str
 
     def __str__(self) -> str:
         text = "in one process"
@@ -62,7 +71,12 @@ class ReplayResult:
 
 
 def replay_run(run: RunReader, data: str | None) -> ReplayResult:
-    """Replay a run whose rounds have all been read; `data` is the value of --data."""
+    """Replay a finished run, and compare the resulting model with the recorded one.
+
+    Args:
+        run: A reader that has already read all rounds, so that its totals are complete.
+        data: The devices' local data, such as "hospital-{device}.csv", if the run used any.
+    """
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
     totals = run.totals
@@ -110,12 +124,12 @@ def _devices_with_changed_data(
 
 
 def _limitation(experiment: Experiment, participation: Sequence[Participation]) -> str:
-    """Why the record may not suffice for an exact replay; empty if it should."""
+    """Explain why the recorded files may not suffice for an exact replay, or return ""."""
     if experiment.uses_scripts:
-        return _SCRIPT_MEMORY
+        return _SCRIPT_STATE_LIMITATION
     was_networked = any(recorded.was_networked for recorded in participation)
     if was_networked and attackers_have_state(experiment):
-        return _ATTACKER_MEMORY
+        return _ATTACKER_STATE_LIMITATION
     return ""
 
 
@@ -129,7 +143,11 @@ def attackers_have_state(experiment: Experiment) -> bool:
 def with_recorded_data(
     prepared: Prepared, source: str, participation: Sequence[Participation]
 ) -> Prepared:
-    """Load the data of the devices with an accepted reply; the others may never have connected."""
+    """Load the local data that a replay needs from `source`.
+
+    Only the devices with an accepted reply are loaded, because the others may never have connected.
+    If the attack uses the honest vectors, all devices are loaded.
+    """
     accepted: set[int] = set()
     holding_out: set[int] = set()
     for recorded in participation:
@@ -143,7 +161,11 @@ def with_recorded_data(
 
 
 def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:
-    """Read the participation of the first rounds; raises ConfigError if the file has fewer."""
+    """Read from rounds.jsonl which devices took part in each of the first `rounds` rounds.
+
+    Raises:
+        ConfigError: The file is unreadable or has fewer rounds.
+    """
     with reading(file), error_context(f"{file}:"), file.open(encoding="utf-8") as lines:
         return read_participation(lines, devices, rounds)
 
@@ -156,7 +178,12 @@ def undecoded_in(file: Path, rounds: int) -> list[int]:
 
 
 def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
-    """Compare the undecoded rounds of a run and its replay; empty if they are the same."""
+    """Describe the rounds that only one of a run and its replay could decode, or return "".
+
+    Args:
+        recorded: The rounds in which decoding failed in the original run.
+        replayed: The rounds in which decoding failed in the replay.
+    """
     differences = []
     only_recorded = sorted(set(recorded) - set(replayed))
     if only_recorded:

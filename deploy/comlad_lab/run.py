@@ -37,29 +37,52 @@ logger = logging.getLogger(__name__)
 Engine = Literal["processes", "inprocess"]
 
 _DASHBOARD_ADDRESS = "127.0.0.1:0"
+# If the devices' states exceed this total size, they are deleted when the run finishes.
 _LARGE_STATES_BYTES = 10**8
 
 
 @dataclass(frozen=True, slots=True)
 class RunSettings:
-    """How an experiment is run; most fields are options of `comlad run`."""
+    """How an experiment is run. Most fields are options of `comlad run`.
+
+    Args:
+        engine: "inprocess" simulates the devices; "processes" runs them over gRPC.
+        per_process: The number of devices that one process runs.
+        data: The devices' local data, such as "hospital-{device}.csv".
+        report: Whether honest devices hold out part of `data` and report metrics on it.
+        checkpoint_every: The number of rounds between checkpoints; 0 disables them.
+        resume: Whether to continue from a checkpoint.
+        resume_from: The checkpoint to continue from (default: the latest one).
+        overwrite: Whether to replace existing results.
+        keys: The directory written by `comlad keys`. It enables mutual TLS.
+        dashboard: Whether to serve the dashboard on localhost. The "dashboard" event has its URL.
+        strict: Whether to end the run if the training script of any device fails.
+        participation: For a replay, the devices that took part in each recorded round.
+    """
 
     engine: Engine = "inprocess"
     per_process: int = 1
     data: str | None = None
     report: bool = False
-    checkpoint_every: int = 0  # 0 disables checkpoints
+    checkpoint_every: int = 0
     resume: bool = False
     resume_from: Path | None = None
     overwrite: bool = False
     keys: Path | None = None
-    dashboard: bool = False  # served on localhost; the "dashboard" event contains its URL
-    strict: bool = False  # end the run if the training script of any device fails
-    participation: Sequence[Participation] | None = None  # of the recorded run to replay
+    dashboard: bool = False
+    strict: bool = False
+    participation: Sequence[Participation] | None = None
 
 
 def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> Prepared:
-    """Load the checkpoint's scales and the devices' data, check the run, and log its warnings."""
+    """Complete a prepared experiment for these settings, check it, and log its warnings.
+
+    The result includes the devices' local data and, for a resumed run, the feature scales that are
+    stored in the checkpoint.
+
+    Raises:
+        ConfigError: The data or the checkpoint cannot be used with the experiment.
+    """
     data = settings.data
     recorded = settings.participation
     if settings.resume:
@@ -78,8 +101,10 @@ def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> 
 
 
 def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
-    """Load the devices' own data; with `report`, honest devices hold out samples to report on."""
-    honest_groups, _ = process_groups(prepared.experiment.devices, prepared.experiment.seed, 1)
+    """Load the devices' local data. With `report`, honest devices hold out evaluation samples."""
+    honest_groups, _ = process_groups(
+        prepared.experiment.devices, prepared.experiment.seed, per_process=1
+    )
     reporting: set[int] = set()
     if report:
         for group in honest_groups:
@@ -116,7 +141,8 @@ def run_prepared(
 
     if settings.engine == "inprocess":
         return _run_simulated(prepared, directory, settings, watch, resumed)
-    del resumed  # the server reads the checkpoint itself
+    # Free the checkpoint's memory. The server process reads the checkpoint itself.
+    del resumed
     return _run_networked(prepared, directory, settings, watch)
 
 
@@ -131,7 +157,8 @@ def _run_networked(
     if settings.resume_from:
         options.append(f"--resume-from={settings.resume_from}")
 
-    # A server on emulated links cannot be reached, so this process serves its dashboard.
+    # A browser cannot reach a server in an emulated network, so this process serves the dashboard
+    # instead.
     is_emulated = prepared.experiment.network is not None
     if settings.dashboard and not is_emulated:
         options.append(f"--dashboard={_DASHBOARD_ADDRESS}")
@@ -164,10 +191,12 @@ def _run_simulated(
     prepared: Prepared, out: Path, settings: RunSettings, watch: Watch, resumed: Checkpoint | None
 ) -> dict[str, Any]:
     experiment = prepared.experiment
-    prepared.device_group()  # rejects `[attack] command` before anything is written
+    # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
+    # must happen before anything is written.
+    prepared.device_group()
     if settings.participation is None:
         if prepared.fleet is not None:
-            prepared.fleet.network.links(experiment.devices.count)  # checks the traces
+            prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace
         for warning in experiment.simulation_warnings():
             logger.warning("%s", warning)
     if resumed is not None and not resumed.snapshot.device_states():
@@ -194,7 +223,20 @@ def run_inprocess(
     *,
     before_round: Callable[[], None] = lambda: None,
 ) -> dict[str, Any]:
-    """Simulate the remaining rounds. The results are written even if the run fails."""
+    """Simulate the remaining rounds, and return the summary.
+
+    The results are written even if the run fails.
+
+    Args:
+        prepared: The result of `ready_to_run`.
+        results: The open output files, and the checkpoint to resume from, if any.
+        settings: The checkpoint interval, the devices per process, and any recorded participation.
+        watch: Called with each event.
+        before_round: Called before each round. It may raise an exception to stop the run.
+
+    Raises:
+        RoundError: A round failed, for example because the model diverged.
+    """
     checkpoints = None
     if settings.checkpoint_every:
         every = settings.checkpoint_every
@@ -237,7 +279,9 @@ def run_inprocess(
                 record = simulation.record(closed, time.perf_counter() - round_started)
                 _publish_round(record, simulation, results, watch)
                 save_checkpoint()
-            save_checkpoint(at_the_end=True)  # a resumed run receives the final reports again
+            # Save before `finish` collects the devices' final reports, because a resumed run
+            # collects them again.
+            save_checkpoint(at_the_end=True)
             simulation.finish()
         except RoundError as error:
             session.failure = error
@@ -273,8 +317,8 @@ def _publish_round(
 def _has_large_states(prepared: Prepared) -> bool:
     """Return True if the devices' optimizer states are too large to keep after a run finishes."""
     method = prepared.method
-    size = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
-    return method.state.has_optimizer and size > _LARGE_STATES_BYTES
+    total_bytes = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
+    return method.state.has_optimizer and total_bytes > _LARGE_STATES_BYTES
 
 
 def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
@@ -284,6 +328,7 @@ def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
 
 
 def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
+    """Delete large device states once a run has finished. A stopped run keeps them."""
     if "stopped" not in summary and _has_large_states(prepared):
         remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])

@@ -33,7 +33,17 @@ def run_file(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Run an experiment file and print its summary; `options` are fields of `RunSettings`."""
+    """Run an experiment file, and print its summary.
+
+    Args:
+        path: The experiment file.
+        assignments: Overrides from --set, such as "rounds=20".
+        out: The output directory, or None for a directory under out/.
+        replay: The rounds.jsonl of a run whose missing and rejected replies are to be repeated.
+        track: The experiment tracker to log to, if any.
+        as_json: Whether to print only the summary, as JSON.
+        options: Fields of `RunSettings`.
+    """
     settings = RunSettings(**options)
     if settings.resume_from is not None:
         settings = replace(settings, resume=True)
@@ -52,7 +62,8 @@ def run_file(
         with error_context("--replay"):
             recorded = participation_in(replay, experiment.devices.count, rounds)
         settings = replace(settings, participation=recorded)
-        undecoded = undecoded_in(replay, rounds)  # before the run, which may overwrite the file
+        # Read the recorded rounds now, because the run may overwrite their file.
+        undecoded = undecoded_in(replay, rounds)
 
     prepared = ready_to_run(prepared, out, settings)
     if not as_json:

@@ -17,9 +17,10 @@ from comlad.files import csv_text, write_file
 
 logger = logging.getLogger(__name__)
 
-_MAX_CLASSES = 20  # with more classes, their sample counts are not printed
+# The sample count of each class is printed only for up to this many classes.
+_MAX_PRINTED_CLASSES = 20
 # The start of a LIBSVM file: optional comments, a label, and features as INDEX:VALUE.
-_LIBSVM = re.compile(
+_LIBSVM_START = re.compile(
     rb"\s*(#.*\s+)*[-+.\d]+( +qid:\d+)?\s+\d+:[-+.\deE]+(\s+\d+:|\s*$)", re.MULTILINE
 )
 
@@ -35,7 +36,17 @@ def split_data(
 ) -> str:
     """Write a held-out file and one file per device, and return a summary line for each.
 
-    Tables become .csv files, text becomes .txt, JSON becomes .jsonl, and other data .npz.
+    Tables are written as .csv files, text as .txt, JSON as .jsonl, and all other data as .npz.
+
+    Args:
+        data: The name of a dataset, or the path of a file.
+        devices: The number of devices.
+        assignments: Data options from --set, such as "split=iid".
+        out: The output directory.
+        overwrite: Whether to replace existing files that have different contents.
+
+    Raises:
+        ConfigError: An option is invalid, or a file would be replaced without `overwrite`.
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if is_json_file(data) or _is_text(Path(data)):
@@ -78,7 +89,7 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[
             files.append(_SplitFile(f"{name}.npz", archive.getvalue(), _describe(labels)))
         else:
             rows = [[*samples.columns, problem.label]]
-            for values, label in zip(features.tolist(), _names(labels), strict=True):
+            for values, label in zip(features.tolist(), _label_values(labels), strict=True):
                 rows.append([*values, label])
             files.append(_SplitFile(f"{name}.csv", csv_text(rows).encode(), _describe(labels)))
     return files
@@ -88,7 +99,7 @@ def _is_text(path: Path) -> bool:
     if path.suffix not in (".txt", ".md", ".rst") or not path.is_file():
         return False
     with path.open("rb") as file:  # LIBSVM datasets often end in .txt too
-        return not _LIBSVM.match(file.read(4096))
+        return not _LIBSVM_START.match(file.read(4096))
 
 
 def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
@@ -97,12 +108,12 @@ def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_Sp
     for key in table:
         if key != "held_out":
             raise unknown("key", key, ["held_out"])
-    fraction = read_fields(SampleData, table).held_out_fraction
+    held_out_fraction = read_fields(SampleData, table).held_out_fraction
 
     lines = read_lines(data)
-    limit = len(lines) // 2
+    max_devices = len(lines) // 2
     hint = "each device needs at least two lines of text"
-    require(devices <= limit, "--devices", devices, f"must be at most {limit}", hint)
+    require(devices <= max_devices, "--devices", devices, f"must be at most {max_devices}", hint)
 
     texts = {"held-out": ""}
     for device in range(devices):
@@ -110,10 +121,10 @@ def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_Sp
         end = len(lines) * (device + 1) // devices
         chunk = lines[start:end]
         # Hold out at least one line, and keep at least one.
-        held_out = max(round(fraction * len(chunk)), 1)
-        held_out = min(held_out, len(chunk) - 1)
-        texts[f"device-{device}"] = "".join(chunk[:-held_out])
-        texts["held-out"] += "".join(chunk[-held_out:])
+        held_out_lines = max(round(held_out_fraction * len(chunk)), 1)
+        held_out_lines = min(held_out_lines, len(chunk) - 1)
+        texts[f"device-{device}"] = "".join(chunk[:-held_out_lines])
+        texts["held-out"] += "".join(chunk[-held_out_lines:])
 
     suffix = "jsonl" if is_json_file(data) else "txt"
     return [
@@ -122,8 +133,8 @@ def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_Sp
     ]
 
 
-def _names(labels: NDArray[Any]) -> list[Any]:
-    """The labels as a list; as int if all of them are whole numbers."""
+def _label_values(labels: NDArray[Any]) -> list[Any]:
+    """Return the labels as a list. Floats become ints if all of them are whole numbers."""
     if labels.dtype.kind == "f" and (labels % 1 == 0).all():
         labels = labels.astype(np.int64)
     return list(labels.tolist())
@@ -133,9 +144,9 @@ def _describe(labels: NDArray[Any]) -> str:
     """Summarize labels, such as "104 samples: 37 of class 0, 67 of class 1"."""
     text = f"{len(labels):,} samples"
     classes, counts = np.unique(labels, return_counts=True)
-    if len(classes) > _MAX_CLASSES:
+    if len(classes) > _MAX_PRINTED_CLASSES:
         return text
 
-    names = _names(classes)
+    names = _label_values(classes)
     parts = [f"{count:,} of class {name}" for name, count in zip(names, counts, strict=True)]
     return f"{text}: {', '.join(parts)}"

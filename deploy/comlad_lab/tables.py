@@ -15,14 +15,14 @@ class Table:
 
     columns: Sequence[str]  # line breaks in these headings apply only to terminals
     rows: Sequence[Sequence[str]]
-    text_columns: int = 1  # the left-aligned columns; the remaining ones hold numbers
+    text_columns: int = 1  # the number of leading, left-aligned columns; the rest hold numbers
 
     def to_markdown(self) -> str:
         rows = [[cell.replace("|", "\\|") for cell in row] for row in self.rows]
         number_columns = len(self.columns) - self.text_columns
-        rule = ["---"] * self.text_columns + ["---:"] * number_columns
+        alignment_row = ["---"] * self.text_columns + ["---:"] * number_columns
         headings = [" ".join(column.split()) for column in self.columns]
-        return "\n".join("| " + " | ".join(row) + " |" for row in (headings, rule, *rows))
+        return "\n".join("| " + " | ".join(row) + " |" for row in (headings, alignment_row, *rows))
 
     def print(self, console: "rich.console.Console") -> None:
         """Print the table, wrapping text between words to fit. Numbers are never truncated."""
@@ -32,15 +32,17 @@ class Table:
 
         # Each column is its heading, followed by its cells.
         columns = [list(column) for column in zip(self.columns, *self.rows, strict=True)]
-        texts = columns[: self.text_columns]
-        numbers = columns[self.text_columns :]
+        text_columns = columns[: self.text_columns]
+        number_columns = columns[self.text_columns :]
         if sum(_width(column) + 2 for column in columns) > console.width:
-            for column in numbers:  # wrap their headings first, before narrowing the gaps
+            # The table is too wide. Wrap the headings of the number columns before narrowing the
+            # gaps.
+            for column in number_columns:
                 column[0] = _wrapped_heading(column[0], cells=column[1:])
 
         # A text column can shrink to its longest word.
-        text_widths = [_width(" ".join(column).split()) for column in texts]
-        content_width = sum(text_widths) + sum(_width(column) for column in numbers)
+        text_widths = [_width(" ".join(column).split()) for column in text_columns]
+        content_width = sum(text_widths) + sum(_width(column) for column in number_columns)
         gap = 2 if content_width + 2 * len(columns) <= console.width else 1
 
         table = rich.table.Table(
@@ -50,9 +52,9 @@ class Table:
             padding=(0, gap - 1),
             collapse_padding=True,
         )
-        for column, width in zip(texts, text_widths, strict=True):
+        for column, width in zip(text_columns, text_widths, strict=True):
             table.add_column(column[0], vertical="bottom", min_width=width)
-        for column in numbers:
+        for column in number_columns:
             table.add_column(column[0], vertical="bottom", justify="right", no_wrap=True)
         for row in self.rows:
             cells = [Text(cell) for cell in row]  # rich would parse a str as markup

@@ -120,15 +120,15 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "skipped", [text]
     if failed := summary.get("decode_failed"):
         yield "decoding", [f"failed in {failed} rounds"]
-    yield "staleness", _staleness(summary.get("staleness", {}))
-    yield "budget", _budget(summary)
+    yield "staleness", _describe_staleness(summary.get("staleness", {}))
+    yield "budget", _describe_time_budget(summary)
 
     if summary.get("audit"):
         yield "audits", [printable(line) for line in describe_audits(summary)]
     if summary.get("privacy"):
         yield "privacy", describe_guarantee(summary["privacy"])
 
-    for text in _hosts(summary.get("mismatched_builds", {})):
+    for text in _describe_mismatched_builds(summary.get("mismatched_builds", {})):
         yield "hosts", [text]
     if parts := summary.get("network", {}).get("round_seconds"):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
@@ -141,8 +141,12 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "warning", [warning]
 
 
-def _hosts(builds: Mapping[str, str]) -> Iterator[str]:
-    """Yield one line for each build that rounds differently; `builds` is keyed by device."""
+def _describe_mismatched_builds(builds: Mapping[str, str]) -> Iterator[str]:
+    """Yield one line for each build whose floating-point results differ from the server's.
+
+    Args:
+        builds: Maps a device ID, as a string, to a description of the device's numerical libraries.
+    """
     for build in dict.fromkeys(builds.values()):
         ids = sorted(int(device) for device in builds if builds[device] == build)
         noun = "devices" if len(ids) > 1 else "device"
@@ -150,22 +154,22 @@ def _hosts(builds: Mapping[str, str]) -> Iterator[str]:
         yield f"{noun} {write_ids(ids)}: {problem}"
 
 
-def _staleness(devices: Mapping[str, Any]) -> Iterator[str]:
+def _describe_staleness(devices: Mapping[str, Any]) -> Iterator[str]:
     """Describe the worst stragglers one by one, and the remaining devices together."""
-    counted = {device: entry["counted"] for device, entry in devices.items()}
+    counted_fraction = {device: entry["counted"] for device, entry in devices.items()}
     staleness = {device: entry["mean"] or 0 for device, entry in devices.items()}
-    stragglers = [device for device in devices if counted[device] < 1 or staleness[device]]
-    stragglers.sort(key=lambda device: (counted[device], -staleness[device]))
+    stragglers = [device for device in devices if counted_fraction[device] < 1 or staleness[device]]
+    stragglers.sort(key=lambda device: (counted_fraction[device], -staleness[device]))
 
     for device in stragglers[:_MAX_STRAGGLERS]:
-        text = f"device {device} counted in {counted[device]:.0%} of the rounds"
+        text = f"device {device} counted in {counted_fraction[device]:.0%} of the rounds"
         if devices[device]["mean"] is not None:
             text += f", with a mean staleness of {staleness[device]:.1f}"
         yield text
 
     others = stragglers[_MAX_STRAGGLERS:]
     if others:
-        least_counted = counted[others[0]]
+        least_counted = counted_fraction[others[0]]
         most_stale = max(staleness[device] for device in others)
         yield (
             f"the others counted in at least {least_counted:.0%}, "
@@ -176,8 +180,8 @@ def _staleness(devices: Mapping[str, Any]) -> Iterator[str]:
         yield f"{subject} were on time in every round"
 
 
-def _budget(summary: Mapping[str, Any]) -> Iterator[str]:
-    """Describe the devices whose local steps the time budget cut short, the slowest first."""
+def _describe_time_budget(summary: Mapping[str, Any]) -> Iterator[str]:
+    """Describe the devices that ran out of time for their local steps, slowest first."""
     claims = summary.get("claimed", {})
     slow = [device for device, claim in claims.items() if "cut_short" in claim]
     slow.sort(key=lambda device: claims[device]["mean_steps"])
@@ -196,7 +200,7 @@ def _budget(summary: Mapping[str, Any]) -> Iterator[str]:
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:
-    """Format the metrics that are not None, one per line; `recall` is keyed by class."""
+    """Format the metrics that are not None, one per line. `recall` maps classes to recalls."""
     lines = []
     if metrics.get("accuracy") is not None:
         line = f"  accuracy  {metrics['accuracy']:.4f}"
@@ -227,6 +231,7 @@ def describe_layers(layers: Mapping[str, int]) -> str:
 
 
 def describe_faults(faults: Mapping[str, Any]) -> str:
+    """Format the entry "faults" of summary.json, which counts faulty replies and connections."""
     return (
         f"{faults['missing']} replies missing, {faults['rejected']} rejected, "
         f"{faults['stray']} stray; {faults['strangers']} connections rejected"

@@ -1,4 +1,4 @@
-"""The cells of a results table: means over seeds, their errors, formats, and the best ones."""
+"""Compute the cells of a study's tables, format their numbers, and mark the best ones."""
 
 import math
 from collections.abc import Sequence
@@ -15,25 +15,37 @@ from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import RunResult, measure
 
 # Significance level of the paired t-test between two cells.
-_SIGNIFICANCE = 0.05
-# With fewer seeds, the test cannot distinguish even accuracies of 0.5 and 0.8.
+_SIGNIFICANCE_LEVEL = 0.05
+# The t-test is applied only with at least this many seeds. With fewer seeds, it cannot distinguish
+# even accuracies of 0.5 and 0.8.
 TESTED_SEEDS = 5
 ACCURACIES = ("accuracy", "balanced_accuracy")
-SCORES = (*ACCURACIES, "f1", "auc", "r2")  # the built-in metrics whose best value is 1
-# A column's smallest mean gets 3 to 5 significant digits, or 4 if there is only one seed.
+# The built-in metrics whose best value is 1.
+SCORES = (*ACCURACIES, "f1", "auc", "r2")
+# The smallest mean of a column is shown with 3 to 5 significant digits, depending on the errors.
 _MIN_DIGITS = 3
 _MAX_DIGITS = 5
-_DIGITS_WITHOUT_ERROR = 4
+_DIGITS_WITHOUT_ERROR = 4  # used if no cell has an error, for example with a single seed
+# With `relative_to`, the baseline is averaged over the rounds after this fraction of its run.
+_BASELINE_START = 0.8
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """The result of one variant, or the worst or mean result of several variants."""
+    """One cell of a table: the result of a variant, or the worst or mean of several variants.
 
-    values: NDArray[np.float64]  # one per seed; NaN if the run failed
+    Attributes:
+        values: The value for each seed, of shape (seeds,). It is NaN for a run that failed.
+        is_best: Whether the cell has the best mean of its column.
+        is_within_noise: Whether the cell is worse than the best one, but not significantly.
+        worst: If the table shows the worst result over an axis, the label that had that result.
+        failure: The error message of the cell's first failed run, if any.
+    """
+
+    values: NDArray[np.float64]
     is_best: bool = False
-    is_within_noise: bool = False  # not the best, but not significantly worse either
-    worst: str = ""  # the label of the worst variant, if there are several
+    is_within_noise: bool = False
+    worst: str = ""
     failure: str | None = None
 
     @property
@@ -56,7 +68,14 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class NumberFormat:
-    """The format of a mean and its error; both are multiplied by `scale` (100 for percent)."""
+    """How to format a mean and its error.
+
+    Args:
+        decimals: The number of digits after the decimal point.
+        scale: The factor applied to both numbers, such as 100 for percent.
+        unit: The text that follows the numbers, such as " kB".
+        has_exponent: Whether to use scientific notation, with one exponent for both numbers.
+    """
 
     decimals: int
     scale: float = 1.0
@@ -74,7 +93,7 @@ class NumberFormat:
 
         exponent = 0
         if self.has_exponent:
-            exponent = _exponent(max(abs(number) for number in numbers))
+            exponent = _decimal_exponent(max(abs(number) for number in numbers))
         text = " ± ".join(f"{number / 10.0**exponent:.{self.decimals}f}" for number in numbers)
 
         if self.has_exponent:
@@ -89,14 +108,14 @@ def with_error(mean: float, error: float) -> str:
     if not math.isfinite(error):
         return f"{mean:.4g}"
 
-    exponent = _exponent(max(abs(mean), error))
+    exponent = _decimal_exponent(max(abs(mean), error))
     has_exponent = exponent <= -4 or exponent >= 5
     if error == 0:
         decimals = 3
     elif has_exponent:
-        decimals = 1 - _exponent(error / 10.0**exponent)
+        decimals = 1 - _decimal_exponent(error / 10.0**exponent)
     else:
-        decimals = 1 - _exponent(error)
+        decimals = 1 - _decimal_exponent(error)
 
     number_format = NumberFormat(min(max(decimals, 0), 9), has_exponent=has_exponent)
     return number_format(mean, error)
@@ -106,13 +125,18 @@ class Cells:
     """The cells of one `[table]` of a study.
 
     Attributes:
-        values: The metrics, totals or functions that the table shows.
-        at: The unit in which the progress of a run is measured.
-        limit: The point, in the unit `at`, at which the runs are compared.
-        target: The metric value whose cost the cells show; None if they show the metric itself.
+        values: The names of the metrics, totals or functions that the table shows.
+        at: The unit in which the progress of a run is measured, such as "rounds" or "bytes".
+        limit: The progress, in the unit `at`, at which the runs are compared.
+        target: If set, each cell shows the progress that a run needs until its metric reaches this
+            value. If None, each cell shows the metric itself.
         rows: The axes whose labels identify a row.
-        across: The axis whose labels are the columns; None if each column shows a value.
-        table: The cells, by the labels of their row and by their column.
+        across: The axis whose labels are the columns, or None if each column shows one of `values`.
+        columns: The labels of the axis `across`, or `values` if there is no such axis.
+        table: The cells, indexed as `table[row_labels][column]`.
+
+    Raises:
+        ConfigError: The table names a value that the runs do not provide.
     """
 
     def __init__(self, results: StudyResults, options: TableOptions) -> None:
@@ -122,7 +146,7 @@ class Cells:
 
         default_at: Axis = "rounds" if options.target is None else "bytes"
         self.at = options.at or default_at
-        self.limit = self._common_end()
+        self.limit = self._common_progress()
         self.target = self._common_target() if options.target == "common" else options.target
 
         axes = results.study.axes
@@ -144,7 +168,12 @@ class Cells:
         return cell.deviation if self.options.error == "standard deviation" else cell.error
 
     def format(self, column: str, numbers: Sequence[tuple[float, float]] = ()) -> NumberFormat:
-        """A common precision and unit for (mean, error) pairs, by default those of the column."""
+        """Choose one precision and one unit for all numbers of a column.
+
+        Args:
+            column: One of `columns`.
+            numbers: The (mean, error) pairs that the format must suit (default: the column's).
+        """
         if not numbers:
             cells = [row[column] for row in self.table.values()]
             numbers = [(cell.mean, self.error(cell)) for cell in cells]
@@ -153,7 +182,9 @@ class Cells:
         ]
 
         value = self.value_of(column)
-        shows_bytes_to_target = self.at in ("bytes", "traffic") and self._is_targeted(value)
+        shows_bytes_to_target = self.at in ("bytes", "traffic") and self._shows_cost_of_target(
+            value
+        )
         if value == "uplink_bytes" or shows_bytes_to_target:
             number_format = _byte_format(min((mean for mean, _ in magnitudes), default=1.0))
         elif self.is_percent(value):
@@ -176,10 +207,17 @@ class Cells:
 
     def largest_is_best(self, column: str) -> bool:
         value = self.value_of(column)
-        return not self._is_targeted(value) and self._prefers_large(value)
+        return not self._shows_cost_of_target(value) and self._prefers_large(value)
 
     def measure(self, run: RunResult, value: str, target_offset: float = 0.0) -> float:
-        """A value of one run, as the table shows it; NaN if the run failed."""
+        """Return the number that one run contributes to a cell, or NaN if the run failed.
+
+        Args:
+            run: The result of the run.
+            value: The name of a metric, a total or a function.
+            target_offset: A number that is added to the table's target. With `relative_to`, it is
+                the final metric of the baseline run.
+        """
         if run.failure is not None:
             return math.nan
 
@@ -203,7 +241,8 @@ class Cells:
         values = [wanted] if isinstance(wanted, str) else list(wanted)
 
         lacks_accuracy = bool(metrics) and "accuracy" not in metrics
-        if len(values) > 1 and lacks_accuracy:  # in a list, accuracy is optional
+        # A list of values may include accuracy even if the problem has none; it is then dropped.
+        if len(values) > 1 and lacks_accuracy:
             values = [value for value in values if value != "accuracy"]
 
         for value in values:
@@ -216,8 +255,8 @@ class Cells:
             )
         return values
 
-    def _common_end(self) -> float:
-        """The last round, byte count or time that all runs reach."""
+    def _common_progress(self) -> float:
+        """Return the largest progress, in the unit `at`, that all finished runs reach."""
         ends = []
         for run in self.results.finished:
             end = run.axis(self.at)[-1]
@@ -246,7 +285,7 @@ class Cells:
         """Return True for a metric of the runs, or if no run has reported metrics."""
         return value in self.results.metrics or not self.results.metrics
 
-    def _is_targeted(self, value: str) -> bool:
+    def _shows_cost_of_target(self, value: str) -> bool:
         """Return True if a value's cells show the cost of reaching the target."""
         return self.target is not None and self._is_metric(value)
 
@@ -270,7 +309,11 @@ class Cells:
         return [axis for axis in axes if axis != across], across
 
     def _cell(self, row: tuple[str, ...], column: str) -> Cell:
-        """The mean per seed over the variants of a cell, for the worst label of `worst`."""
+        """Compute the cell in a row and a column.
+
+        For each seed, the value is first averaged over the labels of the `mean` axis. If the table
+        also has a `worst` axis, the label with the worst mean over the seeds is then selected.
+        """
         value = self.value_of(column)
         candidates = []
         for label, variants in self._variants_by_worst_label(row, column).items():
@@ -289,7 +332,7 @@ class Cells:
     def _variants_by_worst_label(
         self, row: tuple[str, ...], column: str
     ) -> dict[str, list[tuple[str, ...]]]:
-        """The variants of a cell, by their label on the `worst` axis ("" without that axis)."""
+        """Group the variants of a cell by their label on the `worst` axis, or under "" if none."""
         wanted = dict(zip(self.rows, row, strict=True))
         if self.across is not None:
             wanted[self.across] = column
@@ -303,19 +346,22 @@ class Cells:
         return groups
 
     def _measure_seeds(self, variant: tuple[str, ...], value: str) -> list[float]:
+        """Return the value of a variant for each seed."""
         runs = self.results.runs[variant]
         reference = self.options.relative_to
         if reference is None or value not in self.results.metrics:
             return [self.measure(run, value) for run in runs]
 
-        # The target is relative to the last fifth of the run with the reference label.
+        # The baseline is the same variant, except that it has the reference label on that label's
+        # axis. Each run's target is relative to the final metric of the baseline with the same
+        # seed.
         baseline = tuple(
             reference if reference in axis_labels else label
             for label, axis_labels in zip(variant, self.results.study.axes.values(), strict=True)
         )
 
         def final_mean(run: RunResult) -> float:
-            return float(run.values(value, start=0.8).mean())
+            return float(run.values(value, start=_BASELINE_START).mean())
 
         return [
             self.measure(run, value, target_offset=measure(final_mean, baseline_run))
@@ -326,7 +372,10 @@ class Cells:
         """Mark the best cells of a column, and those that are not significantly worse."""
         finished = [row for row in self.table.values() if math.isfinite(row[column].mean)]
         means = [row[column].mean for row in self.table.values()]
-        if not finished or np.allclose(means, means[0], rtol=1e-9, atol=0):  # all are tied
+        if not finished:
+            return
+        are_all_tied = np.allclose(means, means[0], rtol=1e-9, atol=0)
+        if are_all_tied:
             return
 
         choose = max if self.largest_is_best(column) else min
@@ -348,41 +397,49 @@ def differ(a: Cell, b: Cell) -> bool:
 
     from scipy.stats import ttest_1samp  # the import takes half a second
 
-    return bool(ttest_1samp(differences, 0).pvalue < _SIGNIFICANCE)
+    return bool(ttest_1samp(differences, 0).pvalue < _SIGNIFICANCE_LEVEL)
 
 
 def _byte_format(smallest: float) -> NumberFormat:
-    """A format in the largest unit that fits the smallest byte count, with three digits."""
+    """Return a format that shows the smallest byte count of a column with three digits."""
     fitting_units = [name for name, size in BYTE_UNITS.items() if size <= max(smallest, 1)]
     unit = fitting_units[-1]
     size = BYTE_UNITS[unit]
-    decimals = 0 if unit == "B" else max(2 - _exponent(smallest / size), 0)
+    decimals = 0 if unit == "B" else max(2 - _decimal_exponent(smallest / size), 0)
     return NumberFormat(decimals, scale=1 / size, unit=f" {unit}")
 
 
 def _fitted_format(numbers: Sequence[tuple[float, float]]) -> NumberFormat:
-    """A format with enough digits to show the first significant digit of each error."""
+    """Return a format that shows the first significant digit of each error.
+
+    Args:
+        numbers: Pairs of a positive, finite mean and its error.
+    """
     are_integers = all(mean % 1 == 0 and mean < 1e9 for mean, _ in numbers)
     has_errors = any(error > 0 for _, error in numbers)
     if are_integers and not has_errors:
         return NumberFormat(decimals=0)
 
-    exponents = [_exponent(mean) for mean, _ in numbers]
+    exponents = [_decimal_exponent(mean) for mean, _ in numbers]
     low, high = min(exponents), max(exponents)
     has_exponent = low < -3 or high > 4 or high - low > 3
 
-    needed = []
+    needed_digits = []
     for mean, error in numbers:
         if 1e-9 * mean < error < math.inf:  # smaller errors are rounding noise
-            leading_exponent = _exponent(mean) if has_exponent else low
-            needed.append(1 + leading_exponent - _exponent(error))
-    digits = min(max(_MIN_DIGITS, *needed), _MAX_DIGITS) if needed else _DIGITS_WITHOUT_ERROR
+            leading_exponent = _decimal_exponent(mean) if has_exponent else low
+            needed_digits.append(1 + leading_exponent - _decimal_exponent(error))
+    digits = (
+        min(max(_MIN_DIGITS, *needed_digits), _MAX_DIGITS)
+        if needed_digits
+        else _DIGITS_WITHOUT_ERROR
+    )
 
     decimals = digits - 1 if has_exponent else max(digits - 1 - low, 0)
     return NumberFormat(decimals, has_exponent=has_exponent)
 
 
-def _exponent(number: float) -> int:
+def _decimal_exponent(number: float) -> int:
     """The decimal exponent of a non-negative number; 0 for zero."""
     if number == 0:
         return 0

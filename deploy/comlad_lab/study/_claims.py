@@ -13,8 +13,8 @@ from comlad.runs import finite
 from comlad_lab.study._cells import Cell, with_error
 from comlad_lab.study._grid import StudyResults
 
-# For a claim with more comparisons, only the decisive ones are shown.
-_MAX_SHOWN = 3
+# If a claim has more comparisons than this, only the failing ones or the closest one are shown.
+_MAX_SHOWN_COMPARISONS = 3
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -62,12 +62,19 @@ class Comparison:
 
 
 class Claim:
-    """A statement about the results; it holds if all of its comparisons hold."""
+    """A statement about the results, which holds if all of its comparisons hold.
+
+    Attributes:
+        text: The statement, as the report prints it.
+        comparisons: The comparisons that decide the claim.
+        earlier: Maps each round in the study's `claims_after` to whether the claim held at that
+            time.
+    """
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
         self.text = text
         self.comparisons = comparisons
-        self.earlier: dict[int, bool] = {}  # whether it held after each of `claims_after` rounds
+        self.earlier: dict[int, bool] = {}
 
     @property
     def holds(self) -> bool:
@@ -75,15 +82,19 @@ class Claim:
 
     @property
     def is_clear(self) -> bool:
-        """True if the decisive comparison is more than two standard errors from its limit."""
+        """Whether the verdict is unlikely to be due to noise.
+
+        This is the case if the comparison with the smallest margin is more than two standard errors
+        away from its limit, in either direction.
+        """
         distance = min(comparison.distance for comparison in self.comparisons)
         return abs(distance) > 2
 
     @property
     def measured(self) -> str:
-        """The comparisons as text; of many, only the failing ones or the closest one."""
+        """The comparisons as text. A long list is cut to the failing ones, or the closest one."""
         count = len(self.comparisons)
-        if count <= _MAX_SHOWN:
+        if count <= _MAX_SHOWN_COMPARISONS:
             return "; ".join(map(str, self.comparisons))
 
         failing = [str(comparison) for comparison in self.comparisons if not comparison.holds]
@@ -129,16 +140,16 @@ def judge(results: StudyResults) -> list[Claim]:
     if function is None:
         return []
 
-    claims = _claims(function, results)
+    claims = _call_claims_function(function, results)
     for rounds in results.study.claims_after:
         if rounds < results.rounds:
-            earlier = _claims(function, results.until(rounds))
+            earlier = _call_claims_function(function, results.until(rounds))
             for index, claim in enumerate(claims):
                 claim.earlier[rounds] = earlier[index].holds
     return claims
 
 
-def _claims(function: str, results: StudyResults) -> list[Claim]:
+def _call_claims_function(function: str, results: StudyResults) -> list[Claim]:
     try:
         with error_context(f"{function}:"), np.errstate(all="ignore"):  # losses may be infinite
             return list(loaded_function(function)(results))

@@ -55,13 +55,15 @@ class Changes:
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
-        """Like `read`, but raise ConfigError for an assignment that an axis overrides."""
+        """Like `read`, but raise ConfigError if an axis makes an assignment ineffective."""
         study = self.read(path)
         for assignment in self.assignments:
             others = [other for other in self.assignments if other != assignment]
-            without = replace(self, assignments=others).read(path)
-            changes_experiment = without.experiment != study.experiment
-            if changes_experiment and list(without.variants()) == list(study.variants()):
+            study_without_assignment = replace(self, assignments=others).read(path)
+            changes_experiment = study_without_assignment.experiment != study.experiment
+            if not changes_experiment:
+                continue
+            if list(study_without_assignment.variants()) == list(study.variants()):
                 message = f"--set {assignment} has no effect because an axis overrides that key"
                 raise ConfigError(message, key="--set", code="conflict")
         return study
@@ -84,12 +86,17 @@ def run_studies(
     """Run study files, or compare runs if all paths are directories.
 
     Args:
+        paths: Study files, names of built-in studies, or output directories of runs.
         out: The output directory (default: out/NAME). Several studies each get a subdirectory.
-        settings: `jobs`, `on` and `shard` of `RunOptions`, and any fields of `Changes`.
+        dry_run: Whether to list the runs instead of computing them.
+        as_json: Whether to print the results as JSON instead of tables.
+        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, and any fields of `Changes`.
     """
     if all(path.is_dir() for path in paths):
-        ignored = [value for name, value in settings.items() if name not in ("pdf", "jobs")]
-        if dry_run or any(ignored):
+        inapplicable_values = [
+            value for name, value in settings.items() if name not in ("pdf", "jobs")
+        ]
+        if dry_run or any(inapplicable_values):
             message = "finished runs can only be compared; use only --out, --pdf and --json"
             raise ConfigError(message, code="conflict")
         compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
@@ -109,7 +116,7 @@ def run_studies(
             directory = out
 
         if dry_run:
-            _describe(study, directory, options)
+            _list_runs(study, directory, options)
             continue
 
         command = changes.command(path)
@@ -123,8 +130,8 @@ def run_studies(
                 print(f"this study uses [tune]: {fix}")
 
 
-def _describe(study: Study, out: Path, options: RunOptions) -> None:
-    """List the runs that are known before any has finished."""
+def _list_runs(study: Study, out: Path, options: RunOptions) -> None:
+    """Print the runs of a dry run. Runs that depend on the results of others cannot be listed."""
     first_phase = study if study.tune is None else study.tuning()
     Runner(first_phase, out, options).describe()
     if study.search is not None:
@@ -134,11 +141,22 @@ def _describe(study: Study, out: Path, options: RunOptions) -> None:
 def finish_study(
     study: Study, options: RunOptions, out: Path, as_json: bool, command: str
 ) -> StudyResults:
-    """Complete a study, then write and print its report, which quotes `command`."""
+    """Compute the missing runs of a study, then write and print its report.
+
+    Args:
+        study: The study to run.
+        options: Where and how the runs are computed.
+        out: The directory for the report and the cached runs.
+        as_json: Whether to print JSON instead of tables and progress.
+        command: The command line that the report quotes for reproducing it.
+
+    Raises:
+        RoundError: Every run failed.
+    """
     results = complete_study(study, out, replace(options, hidden=as_json))
     report = Report(results, command)
     _warn_of_dropped_runs(report, out)
-    _finish(report, out, as_json)
+    _write_and_print(report, out, as_json)
     return results
 
 
@@ -168,9 +186,9 @@ def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults
 class _SeedGroup:
     """Finished runs that differ only in their seed."""
 
-    directory: Path  # of the first run
+    directory: Path  # the output directory of the group's first run
     experiment: Tables  # without the seed
-    runs: dict[int, RunResult]  # by seed
+    runs: dict[int, RunResult]  # maps each seed to its result
 
 
 def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False) -> None:
@@ -189,7 +207,7 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     axis = {}
     results: dict[tuple[str, ...], list[RunResult]] = {}
     for label, group in groups.items():
-        # The captions of the figures show these tables.
+        # Keep the parts of the experiment that the figure captions describe.
         axis[label] = {
             key: group.experiment.get(key, {}) for key in ("problem", "devices", "attack")
         }
@@ -204,10 +222,11 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
         seeds=seeds,
         pdf=pdf,
     )
-    _finish(Report(StudyResults(study, results)), out, as_json)
+    _write_and_print(Report(StudyResults(study, results)), out, as_json)
 
 
 def _group_by_experiment(finished: Mapping[Path, tuple[Tables, RunResult]]) -> list[_SeedGroup]:
+    """Group the runs whose experiments differ only in the seed."""
     starts = {(tables.get("start_from"), tables["seed"]) for tables, _ in finished.values()}
     seeds_per_start = Counter(start for start, _ in starts)
 
@@ -216,12 +235,14 @@ def _group_by_experiment(finished: Mapping[Path, tuple[Tables, RunResult]]) -> l
         experiment = dict(tables)
         seed = experiment.pop("seed")
 
-        # Each seed may start from its own model: out/clean-0 then counts as out/clean-{seed}.
+        # Each seed may start from its own model. Replace the seed in such a path by a placeholder
+        # (out/clean-0 becomes out/clean-{seed}), so that these runs share a group.
         start = experiment.get("start_from")
         if start and seeds_per_start[start] == 1:
             experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
 
         key = json.dumps(experiment, sort_keys=True)
+        # A second run with the same experiment and seed starts a new group.
         while key in groups and seed in groups[key].runs:
             key += " again"
         group = groups.setdefault(key, _SeedGroup(directory, experiment, runs={}))
@@ -241,6 +262,7 @@ def _with_labels(groups: Sequence[_SeedGroup]) -> dict[str, _SeedGroup]:
 
 
 def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
+    """Return the seeds that every group has. Raises ConfigError if the groups differ."""
     seeds_by_label = {label: tuple(sorted(group.runs)) for label, group in groups.items()}
     distinct = set(seeds_by_label.values())
     if len(distinct) > 1:
@@ -269,7 +291,7 @@ def _warn_of_dropped_runs(report: Report, out: Path) -> None:
             logger.warning(message, out, out / "runs")
 
 
-def _finish(report: Report, out: Path, as_json: bool) -> None:
+def _write_and_print(report: Report, out: Path, as_json: bool) -> None:
     """Write and print the results; raises RoundError if every run failed."""
     report.write(out)
     if as_json:

@@ -14,11 +14,12 @@ from comlad_lab.run import Engine
 from comlad_lab.study._options import Search, TableOptions, Tuning
 from comlad_lab.study._run_result import RunResult
 
+# The nested dicts of a parsed TOML file, or of a part of one.
 Tables = Mapping[str, Any]
 
-# Columns of the CSV files whose names an axis must not take. Custom metrics and site metrics are
-# only known once a run has reported them.
-_COLUMNS = {
+# Each axis becomes a column of the CSV files, so it must not have the name of one of these columns.
+# Custom metrics and site metrics are checked later, once a run has reported them.
+_RESERVED_COLUMNS = {
     # results.csv
     "seed", "rounds", "clock", "failure", "model_sha256", *RunResult().totals,
     # The built-in metrics
@@ -30,12 +31,13 @@ _COLUMNS = {
 }  # fmt: skip
 
 # Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
-_TUNING_SEED = 1_000_000
+_FIRST_TUNING_SEED = 1_000_000
 
-# The labels that [search] adds to the "attack" axis, and their placeholder attacks.
+# [search] adds these two labels to the "attack" axis. Each has a placeholder attack until the
+# search has found the actual one.
 BEST_DEFAULT = "best default"
 SEARCHED = "searched"
-_BEFORE_SEARCH = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
+_PLACEHOLDER_ATTACKS = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,33 +53,51 @@ class Variant:
 
 @dataclass(frozen=True, kw_only=True)
 class _Settings:
-    """The top-level keys that `Study` keeps unchanged; docs/guides/studies.md describes them."""
+    """The top-level keys of a study file that `Study` keeps as they are written.
+
+    docs/guides/studies.md describes them.
+    """
 
     title: str = ""
     text: str = ""  # the introduction of the report, in Markdown
-    curves: tuple[str, ...] = ()
+    curves: tuple[str, ...] = ()  # the metrics to plot over the rounds
     pdf: bool = False
-    histogram: bool = False
+    histogram: bool = False  # whether to plot the class distribution of each device
     claims: str | None = None  # "FILE.py:FUNCTION"
-    claims_after: tuple[int, ...] = ()
+    claims_after: tuple[int, ...] = ()  # earlier rounds at which the claims are also evaluated
     engine: Engine = "inprocess"
-    data: str | None = None
-    report: bool = False
+    data: str | None = None  # the devices' local data; may contain {seed} and {device}
+    report: bool = False  # whether honest devices report metrics on held-out local data
 
 
 @dataclass(frozen=True)
 class Study(_Settings):
-    """A sweep of an experiment over named axes and seeds."""
+    """A sweep of an experiment over named axes and seeds.
+
+    Args:
+        name: The name of the study, which is also the stem of its report's file name.
+        experiment: The experiment to which the axes apply their overrides.
+        directory: The directory to which paths in the experiment are relative.
+        axes: The overrides of each label, indexed as `axes[axis][label]`.
+        seeds: Every variant runs once with each of these seeds.
+        tables: The result tables of the report.
+        tune: The `[tune]` table, if any.
+        search: The `[search]` table, if any.
+        chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
+            choice and the overrides that apply it.
+
+    Raises:
+        ConfigError: The seeds, axes and tables are inconsistent.
+    """
 
     name: str
     experiment: Tables
-    directory: Path  # the base of relative paths in the experiment
-    axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)  # overrides by label
+    directory: Path
+    axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)
     seeds: tuple[int, ...] = (0, 1, 2)
     tables: tuple[TableOptions, ...] = (TableOptions(),)
     tune: Tuning | None = None
     search: Search | None = None
-    # The label and overrides that `tune` and `search` chose for each variant.
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -88,7 +108,7 @@ class Study(_Settings):
         is_unique = len(set(self.seeds)) == len(self.seeds)
         require(is_unique, "seeds", self.seeds, "must not contain duplicates")
 
-        require_free_axis_names(self.axes, _COLUMNS)
+        require_free_axis_names(self.axes, _RESERVED_COLUMNS)
         for axis, labels in self.axes.items():
             if not labels:
                 message = f'[axis.{axis}] is empty; add labels such as "d = 3" = {{ … }}'
@@ -135,13 +155,14 @@ class Study(_Settings):
         """All points of the grid; the first axis varies slowest.
 
         Raises:
-            ConfigError: Only some of the variants run on the simulated clock.
+            ConfigError: Some variants simulate their time from a [network] table and others
+                measure it, so that their times cannot be compared.
         """
-        is_simulated: set[bool] = set()
+        simulated_clock_uses: set[bool] = set()
         for labels in product(*self.axes.values()):
             variant = self._variant(labels)
-            is_simulated.add("network" in variant.tables and self.engine == "inprocess")
-            if len(is_simulated) > 1:
+            simulated_clock_uses.add("network" in variant.tables and self.engine == "inprocess")
+            if len(simulated_clock_uses) > 1:
                 message = "only some variants have a [network], so only their time is simulated"
                 fix = "add a [network] table to the experiment"
                 raise ConfigError(f"{message}; {fix}", key="network", code="conflict")
@@ -153,15 +174,16 @@ class Study(_Settings):
         tables = {"name": self.name, **self.experiment}
         last_attacked = tables
         for axis, label in labels_by_axis.items():
-            tables = _changed(tables, self.axes[axis][label])
+            tables = _with_overrides(tables, self.axes[axis][label])
             if _table(tables, "devices").get("byzantine"):
                 last_attacked = tables
 
         if labels in self.chosen:
             _, overrides = self.chosen[labels]
-            tables = _changed(tables, overrides)
+            tables = _with_overrides(tables, overrides)
 
-        # A label that removes the attackers must not also weaken the defense.
+        # A label that removes the attackers must not also weaken the defense. Keep the number of
+        # tolerated devices from the last version of the experiment that still had attackers.
         return Variant(labels_by_axis, with_kept_tolerance(last_attacked, tables))
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
@@ -172,18 +194,18 @@ class Study(_Settings):
         return tables, self.data.replace("{seed}", str(seed))
 
     def tuning(self) -> "Study":
-        """The same grid with the seeds of `[tune]`."""
+        """Return the same study with the separate seeds on which `[tune]` compares its labels."""
         assert self.tune is not None
         seeds = self.tune.seeds or len(self.seeds)
         if isinstance(seeds, int):
-            seeds = tuple(_TUNING_SEED + seed for seed in range(seeds))
+            seeds = tuple(_FIRST_TUNING_SEED + seed for seed in range(seeds))
         return replace(self, seeds=seeds)
 
     def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
         """Drop the tuned axis, and apply the chosen label to each variant instead.
 
         Args:
-            labels: The chosen label on the tuned axis, by the labels on all other axes.
+            labels: Maps the labels on all other axes to the chosen label on the tuned axis.
         """
         assert self.tune is not None
         position = list(self.axes).index(self.tune.axis)
@@ -194,7 +216,7 @@ class Study(_Settings):
             overrides = self.axes[self.tune.axis][label]
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.
             for later_axis, later_label in zip(later_axes, variant[position:], strict=True):
-                overrides = _changed(overrides, later_axis[later_label])
+                overrides = _with_overrides(overrides, later_axis[later_label])
             chosen[variant] = (label, overrides)
 
         other_axes = {axis: table for axis, table in self.axes.items() if axis != self.tune.axis}
@@ -202,19 +224,19 @@ class Study(_Settings):
 
 
 @dataclass(frozen=True)
-class _Keys(_Settings):
+class _TopLevelKeys(_Settings):
     """The top-level keys of a study file, as they are written."""
 
     name: str | None = None
     seeds: int | tuple[int, ...] = 3
 
 
-_TABLES = ("from", "experiment", "network", "axis", "table", "tune", "search")
+_NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune", "search")
 _FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
 _EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
 
 
-# The studies that used to be built in, by their directory in the repository.
+# Maps a directory of the repository to the formerly built-in studies that it now contains.
 _MOVED_STUDIES = {
     "docs/results": "byzfl",
     "docs/results/audits": "audits audits-adaptive audits-rare",
@@ -271,7 +293,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
         assignments: Overrides of the study's experiment, such as "rounds=20".
 
     Raises:
-        ConfigError: The study is invalid. Its experiments are not checked until they are planned.
+        ConfigError: The study is invalid. Its experiments are checked later, by `Runner`.
     """
     if isinstance(source, Path):
         path = source
@@ -279,7 +301,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
     else:
         path = Path("study")
         written = source
-    tables, directory = _with_base(written, path.parent.absolute(), "from")
+    tables, directory = _merge_into_base_file(written, path.parent.absolute(), "from")
 
     for assignment in assignments:
         key, _, _ = assignment.partition("=")
@@ -289,12 +311,14 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
 
     with error_context(f"{path}:"):
         _refuse_misplaced_experiment(tables, written)
-        top_level = {key: value for key, value in tables.items() if key not in _TABLES}
-        keys = read_fields(_Keys, top_level, _TABLES)
+        top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
+        keys = read_fields(_TopLevelKeys, top_level, _NESTED_KEYS)
 
-        experiment, base = _with_base(_table(tables, "experiment"), directory, "[experiment] from")
+        experiment, base = _merge_into_base_file(
+            _table(tables, "experiment"), directory, "[experiment] from"
+        )
         if "network" in tables:
-            experiment = _changed(experiment, {"network": _table(tables, "network")})
+            experiment = _with_overrides(experiment, {"network": _table(tables, "network")})
         experiment = changed_tables(experiment, assignments, base)
 
         result_tables = tables.get("table")
@@ -329,7 +353,7 @@ def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
         tables: The study, merged into the file that its key `from` names.
         written: The study before that merge.
     """
-    misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _TABLES)
+    misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS)
     if misplaced:
         key = misplaced[0]
         if key not in written:
@@ -346,10 +370,10 @@ def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
 
 def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
     """The axes of a study, including the labels that `[search]` adds to the "attack" axis."""
-    axes = {axis: _labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
+    axes = {axis: _read_labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
     if "search" in tables:
         attacks = dict(axes.get("attack", {}))
-        for label, kind in _BEFORE_SEARCH.items():
+        for label, kind in _PLACEHOLDER_ATTACKS.items():
             if label in attacks:
                 message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
                 raise ConfigError(message, key="axis.attack", code="conflict")
@@ -358,8 +382,17 @@ def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
     return axes
 
 
-def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
-    """Merge the tables into the file named by `from`; also return the base for relative paths."""
+def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
+    """Apply the tables as overrides to the file that their key `from` names, if they have one.
+
+    Args:
+        tables: A study or an experiment, which may contain the key `from`.
+        directory: The directory to which the path in `from` is relative.
+        key: The name of the key `from` in error messages.
+
+    Returns:
+        The merged tables, and the directory to which paths in them are relative.
+    """
     changes = dict(tables)
     source = changes.pop("from", None)
     if source is None:
@@ -369,7 +402,7 @@ def _with_base(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any
     path = directory / source
     base = read_toml(path)
     require("from" not in base, key, source, "must be a file that does not use `from` itself")
-    return _changed(base, changes), path.parent
+    return _with_overrides(base, changes), path.parent
 
 
 def _table_options(table: Tables, directory: Path) -> TableOptions:
@@ -388,8 +421,11 @@ def _table(tables: Tables, name: str) -> dict[str, Any]:
     return table
 
 
-def _labels(axis: str, labels: Any) -> Mapping[str, Tables]:
-    """The overrides by label; `every = "attacks"` expands to one label per kind of attack."""
+def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
+    """Check an axis, and return the overrides of each of its labels.
+
+    An entry such as `every = "attacks"` expands to one label for each kind in that family.
+    """
     require(isinstance(labels, dict), f"axis.{axis}", labels, "must be a table", code="wrong-type")
 
     expanded: dict[str, Any] = {}
@@ -422,20 +458,22 @@ def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> 
 
 
 def require_known(key: str, name: str, known: Collection[str]) -> None:
+    """Raise ConfigError for the setting `key` unless `name` is one of `known`."""
     require(name in known, key, name, f"must be one of {list(known)}", code="unknown-name")
 
 
-def _changed(tables: Tables, changes: Tables) -> dict[str, Any]:
+def _with_overrides(tables: Tables, changes: Tables) -> dict[str, Any]:
     """Apply overrides: a table with a `kind` replaces the old table; other tables are merged."""
     result = dict(tables)
     for key, change in changes.items():
         old = result.get(key)
+        # A preset may be written as a bare name. Expand it, so that its keys can be overridden.
         if key == "preset" and isinstance(old, str):
             old = {"kind": old}
 
         merges = isinstance(change, Mapping) and not replaces_table(key, change)
         if merges and isinstance(old, Mapping):
-            result[key] = _changed(old, change)
+            result[key] = _with_overrides(old, change)
         else:
             result[key] = change
     return result

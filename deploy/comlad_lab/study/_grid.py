@@ -17,11 +17,15 @@ from comlad_lab.study._run_result import Measure, RunResult, measure
 
 logger = logging.getLogger(__name__)
 
-_MAX_WARNINGS = 8
+_MAX_LOGGED_WARNINGS = 8
 
 
 class Values(dict[Any, NDArray[np.float64]]):
-    """One value per seed, by the label of a variant (a tuple if there are several axes)."""
+    """Maps each variant to an array with one value per seed.
+
+    The key is the variant's label, or a tuple of labels if the study has several axes. An unknown
+    key raises ConfigError.
+    """
 
     def __missing__(self, labels: object) -> NDArray[np.float64]:
         raise unknown("labels", str(labels), map(str, self))
@@ -29,15 +33,26 @@ class Values(dict[Any, NDArray[np.float64]]):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """An attack that `search` tried against a method."""
+    """An attack that `[search]` tried against a method.
 
-    method: Mapping[str, str]  # the label on each axis except "attack"
+    Attributes:
+        method: The variant under attack, as its label on each axis except "attack".
+        attack: The [attack] table.
+        is_default: Whether the attack has its default parameters. This is never set for `shift`.
+        values: The value that the attack tries to make worse, for each search seed.
+        harm: The strength of the attack; higher is stronger. It is infinite if the attack made a
+            run fail, and NaN if a run could not start.
+        failure: The error message of the first failed run, if any.
+        chosen_as: The labels of the "attack" axis under which the study reports this attack.
+    """
+
+    method: Mapping[str, str]
     attack: Tables
-    is_default: bool = False  # the attack has its default parameters, and is not `shift`
-    values: tuple[float, ...] = ()  # the objective for each search seed
-    harm: float = math.nan  # higher is stronger; infinite if it ended a run, NaN if it cannot run
+    is_default: bool = False
+    values: tuple[float, ...] = ()
+    harm: float = math.nan
     failure: str | None = None
-    chosen_as: tuple[str, ...] = ()  # the labels under which the study reports this attack
+    chosen_as: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         """The attack and its parameters, such as "alie, z = 1.5"."""
@@ -52,7 +67,8 @@ class StudyResults:
     """The results of a study.
 
     Attributes:
-        runs: One run per seed, by the labels of each variant in the order of the axes.
+        study: The study that was run.
+        runs: Maps the labels of each variant, in the order of the axes, to one run per seed.
         tuning: The results of the grid that `[tune]` chose from, if any.
         trials: The attacks that `[search]` tried.
         finished: All runs that did not fail.
@@ -72,7 +88,11 @@ class StudyResults:
 
     @property
     def default_metric(self) -> str:
-        """Accuracy or perplexity if available, otherwise loss; the server's before the sites'."""
+        """The metric that a table shows unless it names one.
+
+        Accuracy is preferred over perplexity, and perplexity over loss. Metrics that the devices
+        report (site metrics) are used only if the server has measured none of these.
+        """
         for name in ("accuracy", "perplexity", "loss", "site_accuracy", "site_loss"):
             if name in self.metrics:
                 return name
@@ -91,7 +111,7 @@ class StudyResults:
 
     @property
     def versions(self) -> dict[str, str]:
-        """The versions that computed the runs; different values are joined by "or"."""
+        """The version of each library that computed the runs, such as "1.0 or 1.1" if mixed."""
         runs = [run for _, _, run in self.all_runs() if run.has_begun]
         names = dict.fromkeys(name for run in runs for name in run.versions)
         joined = {}
@@ -109,20 +129,20 @@ class StudyResults:
     def log_warnings(self) -> None:
         """Log the warnings of one example run per variant, with the most widespread ones first."""
         counts: Counter[str] = Counter()
-        examples: dict[str, str] = {}  # the name of a run, by warning
+        examples: dict[str, str] = {}  # maps a warning to the name of one run that had it
         for labels, runs in self.runs.items():
-            by_seed = dict(zip(self.study.seeds, runs, strict=True))
+            run_by_seed = dict(zip(self.study.seeds, runs, strict=True))
             for run in runs:
                 counts.update(set(run.warnings))
-            example_seed = max(by_seed, key=lambda seed: len(by_seed[seed].warnings))
-            for text in by_seed[example_seed].warnings:
+            example_seed = max(run_by_seed, key=lambda seed: len(run_by_seed[seed].warnings))
+            for text in run_by_seed[example_seed].warnings:
                 examples.setdefault(text, ", ".join([*labels, f"seed {example_seed}"]))
 
         total = len(self.runs) * len(self.study.seeds)
-        shown = sorted(examples, key=lambda text: -counts[text])[:_MAX_WARNINGS]
+        shown = sorted(examples, key=lambda text: -counts[text])[:_MAX_LOGGED_WARNINGS]
         for text in shown:
-            share = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
-            logger.warning("%s%s: %s", share, examples[text], text)
+            frequency = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
+            logger.warning("%s%s: %s", frequency, examples[text], text)
 
         omitted = len(counts) - len(shown)
         if omitted:
@@ -130,14 +150,20 @@ class StudyResults:
             logger.warning("results.json lists %d more %s", omitted, noun)
 
     def check_value(self, key: str, name: str) -> None:
-        """Raise ConfigError unless the name is a function, or a metric or total of the runs."""
+        """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""
         if self.metrics and not is_reference(name):
             require_known(key, name, [*self.metrics, *RunResult().totals])
 
     def each(self, value: Measure) -> Values:
-        """Measure every run by a final metric, such as "loss", or by a function of the run.
+        """Compute one number for every run, and return an array over the seeds for each variant.
 
-        The value is infinite if the run diverged, and NaN if it failed for a different reason.
+        The number is infinite if the run diverged, and NaN if it failed for a different reason.
+
+        Args:
+            value: The name of a final metric, such as "loss", or a function of a `RunResult`.
+
+        Raises:
+            ConfigError: The runs have no metric with this name.
         """
         if isinstance(value, str):
             self.check_value("value", value)

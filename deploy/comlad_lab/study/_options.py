@@ -6,15 +6,39 @@ from typing import Literal
 from comlad.config import NonNegativeInt, PositiveInt, Validated, is_reference, require
 from comlad.errors import ConfigError
 
+# The units in which the progress of a run can be measured. "bytes" counts only the uplink, and
+# "traffic" counts both directions.
 Axis = Literal["rounds", "bytes", "traffic", "seconds"]
 Best = Literal["largest", "smallest"]
 
 
 @dataclass(frozen=True, slots=True)
 class TableOptions:
-    """A `[table]` of a study file; docs/guides/studies.md describes its keys."""
+    """A `[table]` of a study file. docs/guides/studies.md has examples.
 
-    value: str | tuple[str, ...] | None = None  # default: `StudyResults.default_metric`
+    Args:
+        value: The metric, total or "./FILE.py:FUNCTION" to show. A list gives one column per value
+            (default: `StudyResults.default_metric`).
+        title: The heading of the table.
+        rows: The axis whose labels are the rows.
+        columns: The axis whose labels are the columns.
+        worst: Each cell shows the worst result over the labels of this axis.
+        mean: Each cell shows the mean over the labels of this axis.
+        at: Runs are compared after the same progress in this unit (default: rounds, or bytes if
+            there is a target).
+        target: If set, cells show the progress that a run needs to reach this value of the metric.
+            "common" selects the best value that all runs reach.
+        relative_to: The label of a baseline. `target` is then added to the baseline's final value.
+        last: If positive, the metric is averaged over this final fraction of the rounds.
+        best: Which value is best (default: "largest" for accuracy, F1, AUC, R² and saving).
+        form: How the report shows the cells (default: as a table and a heat map).
+        error: The statistic over the seeds that follows "±".
+        percent: Whether to show percentages. With several values, this applies only to accuracies
+            and to the attack success rate.
+        digits: The number of decimals (default: chosen from the errors).
+    """
+
+    value: str | tuple[str, ...] | None = None
     title: str = ""
     rows: str | None = None
     columns: str | None = None
@@ -24,11 +48,11 @@ class TableOptions:
     target: float | Literal["common"] | None = None
     relative_to: str | None = None
     last: float = 0.0
-    best: Best | None = None  # default: "largest" for accuracy, F1, AUC, R² and saving
-    form: Literal["table", "heat map", "points"] | None = None  # default: a table and a heat map
+    best: Best | None = None
+    form: Literal["table", "heat map", "points"] | None = None
     error: Literal["standard error", "standard deviation"] = "standard error"
-    percent: bool = False  # with several values, only for accuracies and the attack success rate
-    digits: int | None = None  # decimals (default: chosen from the errors)
+    percent: bool = False
+    digits: int | None = None
 
     def __post_init__(self) -> None:
         if self.digits is not None:
@@ -61,14 +85,24 @@ class TableOptions:
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """The `[tune]` table: report each method with its best label on one axis."""
+    """The `[tune]` table, which reports each method with its best label on one axis.
+
+    Args:
+        axis: The axis to choose a label from, such as one of learning rates.
+        by: The metric or "./FILE.py:FUNCTION" to optimize (default: the first table's value).
+        best: Whether the largest or the smallest value is best.
+        worst: The axes whose labels all share one choice, which is made for their worst case. By
+            default, the axes that vary the attack and the first table's `worst` and `mean` axes
+            share a choice.
+        seeds: The seeds for tuning, or their number (default: as many as the study has). Unless
+            they are listed, they differ from the study's seeds.
+    """
 
     axis: str
-    by: str | None = None  # a metric or "./FILE.py:FUNCTION" (default: the first table's value)
+    by: str | None = None
     best: Best | None = None
-    # Axes whose labels share one choice (default: attacks, and the first table's worst or mean).
     worst: str | tuple[str, ...] | None = None
-    seeds: int | tuple[int, ...] | None = None  # default: as many new seeds as the study has
+    seeds: int | tuple[int, ...] | None = None
 
     @property
     def worst_axes(self) -> list[str]:
@@ -77,9 +111,17 @@ class Tuning:
 
 @dataclass(frozen=True, slots=True)
 class Search(Validated):
-    """The `[search]` table: report each method under the strongest attack that a search finds."""
+    """The `[search]` table, which reports each method under the strongest attack that it finds.
 
-    budget: NonNegativeInt = 24  # attacks per method, in addition to those with default parameters
-    seeds: PositiveInt = 3  # separate seeds on which the strongest attacks are compared
-    by: str | None = None  # the value that attacks try to make worse, as in `Tuning`
+    Args:
+        budget: The number of attacks to try per method, besides those with default parameters.
+        seeds: The number of separate seeds on which the strongest attacks are compared.
+        by: The metric or function that attacks try to make worse (default: the first table's
+            value).
+        best: Whether the largest or the smallest value is best for the defender.
+    """
+
+    budget: NonNegativeInt = 24
+    seeds: PositiveInt = 3
+    by: str | None = None
     best: Best | None = None

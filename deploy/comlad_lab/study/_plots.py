@@ -23,18 +23,19 @@ from comlad_lab.study._run_result import RunResult
 # The number of distinct combinations of color and line style.
 MAX_CURVES = 24
 _DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)))
-_POINTS = 200  # per curve, at most
+_MAX_POINTS_PER_CURVE = 200
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
-# Roughly evenly spaced on a logit axis. A wide axis uses every second tick.
+# These ticks are roughly evenly spaced on a logit axis. A wide axis uses every second tick.
 _ACCURACY_TICKS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.95, 0.98, 0.99, 0.995)
 
-# From worst to best. The shades differ in lightness, so they also work in grayscale.
-_SHADES = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
+# The colors run from the worst cell to the best. They differ in lightness, so they also work in
+# grayscale.
+_HEAT_MAP_COLORS = LinearSegmentedColormap.from_list("shades", ["#F4F7FA", "#8DB9D6", "#0A4A78"])
 
 # The line width (in characters) and line height of a curve's label.
-_LABEL_WIDTH = 24
-_LINE_INCHES = 0.165
+_LABEL_WIDTH_CHARACTERS = 24
+_LINE_HEIGHT_INCHES = 0.165
 
 _BAR_HEIGHT = 0.66  # as a fraction of a row
 _TEXT_COLOR = "#333333"
@@ -50,17 +51,24 @@ class _CurveEnd(NamedTuple):
 
 
 def draw_curves(results: StudyResults, metric: str, across: str | None) -> StyledFigure:
-    """Plot a metric over rounds (seconds with a [network]) and bytes; `across` adds rows of panels.
+    """Plot a metric over the rounds on the left, and over the uplink bytes on the right.
 
-    Each curve is the mean over the seeds, with a band from minimum to maximum. If the initial
-    values differ, each run is divided by its own; otherwise that spread would hide the progress.
+    If the runs used a [network], the left panel shows seconds instead of rounds. Each curve is the
+    mean over the seeds, with a band from minimum to maximum. If the runs start at different values,
+    each is divided by its initial value, because that spread would hide the progress.
+
+    Args:
+        results: The results of the study.
+        metric: The name of the metric.
+        across: An axis whose labels each get their own row of panels, or None for a single row.
     """
     name = value_name(metric)
     if metric not in SCORES and _initial_values_differ(results, metric):
         results = _relative_to_initial(results, metric)
         name = f"{name} / initial {name}"
 
-    panels: dict[str, dict[str, Sequence[RunResult]]] = {}  # by title and by the curve's label
+    # The runs of each curve, indexed as `panels[title][curve_label]`.
+    panels: dict[str, dict[str, Sequence[RunResult]]] = {}
     for variant, runs in results.runs.items():
         labels = dict(zip(results.study.axes, variant, strict=True))
         title = "" if across is None else labels.pop(across)
@@ -92,7 +100,7 @@ def draw_curves(results: StudyResults, metric: str, across: str | None) -> Style
 
 def _initial_values_differ(results: StudyResults, metric: str) -> bool:
     """Return True if the initial values are all positive, and differ by more than 0.1%."""
-    initial = [run.metrics[metric][0] for run in _finished(results.finished, metric)]
+    initial = [run.metrics[metric][0] for run in _finished_with_metric(results.finished, metric)]
     return bool(initial) and min(initial) > 0 and max(initial) > 1.001 * min(initial)
 
 
@@ -103,7 +111,7 @@ def _relative_to_initial(results: StudyResults, metric: str) -> StudyResults:
 
     relative = {}
     for labels, runs in results.runs.items():
-        relative[labels] = [divided(run) for run in _finished(runs, metric)]
+        relative[labels] = [divided(run) for run in _finished_with_metric(runs, metric)]
     return StudyResults(results.study, relative)
 
 
@@ -115,11 +123,12 @@ def _draw_row(
     opacity = min(0.15, 0.6 / len(curves))  # many bands may overlap
     left_unit = "seconds" if is_timed else "rounds"
     for index, (label, runs) in enumerate(curves.items()):
-        finished = _finished(runs, metric)
+        finished = _finished_with_metric(runs, metric)
         if not finished:
             continue
 
-        # Without the shift, the combinations of color and dashes would repeat after 12 curves.
+        # With 6 colors and 4 line styles, the combinations would repeat after 12 curves. Shifting
+        # the line styles after every 12 curves doubles that number.
         color = COLORS[index % len(COLORS)]
         dashes = _DASHES[(index + index // 12) % len(_DASHES)]
         final = float(np.mean([run.final[metric] for run in finished]))
@@ -132,7 +141,8 @@ def _draw_row(
             axes.plot(x, values.mean(axis=0), color=color, linestyle=dashes)
 
     _, left_end = left.get_xlim()
-    if is_timed and left_end > 0.1:  # an unlimited network takes no time
+    # Use a logarithmic time axis unless the times are near zero, as on an unlimited network.
+    if is_timed and left_end > 0.1:
         left.set_xscale("log")
         _label_ticks(left.xaxis, _power_of_ten)
     else:
@@ -154,7 +164,7 @@ def _scale_values(axes: Axes, results: StudyResults, metric: str) -> None:
         return
 
     axes.set_yscale("log")
-    runs = _finished(results.finished, metric)
+    runs = _finished_with_metric(results.finished, metric)
     ceiling = 10 * max((run.metrics[metric][0] for run in runs), default=np.nan)
     _, top = axes.get_ylim()
     if 0 < ceiling < top:
@@ -169,49 +179,51 @@ def _label_ends(axes: Axes, ends: Sequence[_CurveEnd], show_dashes: bool) -> Non
 
     texts = []
     for end in ends:
-        texts.append("\n".join(fill(line, _LABEL_WIDTH) for line in end.label.splitlines()))
+        texts.append(
+            "\n".join(fill(line, _LABEL_WIDTH_CHARACTERS) for line in end.label.splitlines())
+        )
     most_lines = max(text.count("\n") + 1 for text in texts)
 
     # All lengths below are fractions of the axes' width or height.
     extent = axes.get_window_extent()
-    inch = axes.figure.dpi / extent.width
-    pitch = _LINE_INCHES * axes.figure.dpi / extent.height * most_lines
+    one_inch = axes.figure.dpi / extent.width
+    label_spacing = _LINE_HEIGHT_INCHES * axes.figure.dpi / extent.height * most_lines
     pixels = axes.transData.transform([(1.0, end.value) for end in ends])
     end_heights = axes.transAxes.inverted().transform(pixels)[:, 1]
-    heights = _spread(end_heights.tolist(), pitch)
+    heights = _spread_apart(end_heights.tolist(), label_spacing)
 
-    indent = 0.5 if show_dashes else 0.125
+    indent_inches = 0.5 if show_dashes else 0.125
     for end, text, y in zip(ends, texts, heights, strict=True):
         style: dict[str, Any] = {"color": end.color, "transform": axes.transAxes, "clip_on": False}
-        axes.text(1 + indent * inch, y, text, va="center", fontweight="bold", **style)
+        axes.text(1 + indent_inches * one_inch, y, text, va="center", fontweight="bold", **style)
         if show_dashes:
             sample = Line2D(
-                (1 + 0.1 * inch, 1 + 0.44 * inch), (y, y), linestyle=end.dashes, **style
+                (1 + 0.1 * one_inch, 1 + 0.44 * one_inch), (y, y), linestyle=end.dashes, **style
             )
             axes.add_line(sample)
 
 
-def _spread(heights: Sequence[float], pitch: float) -> list[float]:
-    """Move heights apart until any two differ by at least `pitch`; none exceeds 1."""
+def _spread_apart(heights: Sequence[float], spacing: float) -> list[float]:
+    """Move heights apart until any two differ by at least `spacing`. No result exceeds 1."""
     order = sorted(range(len(heights)), key=lambda index: heights[index])
     result = list(heights)
     for below, above in pairwise(order):
-        result[above] = max(result[above], result[below] + pitch)
+        result[above] = max(result[above], result[below] + spacing)
 
     limit = 1.0
     for index in reversed(order):
         result[index] = min(result[index], limit)
-        limit = result[index] - pitch
+        limit = result[index] - spacing
     return result
 
 
-def _label_ticks(axis: Axis, text: ticker.Formatter | Callable[[float, float], str]) -> None:
+def _label_ticks(axis: Axis, formatter: ticker.Formatter | Callable[[float, float], str]) -> None:
     """Label enough ticks of a logarithmic axis, even if it spans less than two decades."""
     low, high = axis.get_view_interval()
     if high < 100 * low:
         locator = ticker.LogLocator(subs=(1, 2, 5)) if high > 4 * low else ticker.AutoLocator()
         axis.set_major_locator(locator)
-    axis.set_major_formatter(text)
+    axis.set_major_formatter(formatter)
     axis.set_minor_formatter("")
 
 
@@ -224,21 +236,26 @@ def _power_of_ten(value: float, position: float) -> str:
     return f"10{superscript}" if mantissa == "1" else f"{mantissa}·10{superscript}"
 
 
-def _finished(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
+def _finished_with_metric(runs: Sequence[RunResult], metric: str) -> list[RunResult]:
     return [run for run in runs if run.failure is None and metric in run.metrics]
 
 
 def _interpolated(
     runs: Sequence[RunResult], metric: str, unit: str
 ) -> tuple[np.ndarray, np.ndarray]:
-    """The x values that all runs reach, and the metric there, of shape (runs, points)."""
+    """Interpolate the curves of several runs at common positions.
+
+    Returns:
+        The positions in the given unit, of shape (points,), and the metric at those positions, of
+        shape (runs, points). The positions end where the shortest run ends.
+    """
     run_xs = [np.asarray(run.axis(unit), float) for run in runs]
     common_end = min(run_x[-1] for run_x in run_xs)
-    first = run_xs[0]
-    x = np.append(first[first < common_end], common_end)
+    first_x = run_xs[0]
+    x = np.append(first_x[first_x < common_end], common_end)
 
-    kept = np.unique(np.linspace(0, len(x) - 1, _POINTS).astype(int))
-    x = x[kept]
+    kept_indices = np.unique(np.linspace(0, len(x) - 1, _MAX_POINTS_PER_CURVE).astype(int))
+    x = x[kept_indices]
     if unit != "rounds":  # the other axes are logarithmic
         x = x[x > 0]
 
@@ -249,8 +266,12 @@ def _interpolated(
 
 
 def draw_heat_map(cells: Cells) -> StyledFigure:
-    """Draw a table's means as a heat map (best is darkest); a second row axis adds panels."""
-    panels: dict[str, dict[str, dict[str, Cell]]] = {}  # by title, row and column
+    """Draw the means of a table as a heat map, in which the best cell is darkest.
+
+    If several axes identify a row, each label of the first of them gets its own panel.
+    """
+    # The cells, indexed as `panels[title][row_name][column]`.
+    panels: dict[str, dict[str, dict[str, Cell]]] = {}
     for labels, row in cells.table.items():
         if len(labels) > 1:
             title = labels[0]
@@ -261,7 +282,7 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
         panels.setdefault(title, {})[row_name] = row
 
     headings = [fill(column, 16) for column in cells.columns]
-    is_dense = len(headings) > 8  # then use small cells and vertical labels
+    is_dense = len(headings) > 8  # many columns need small cells and vertical labels
     if is_dense:
         cell_width, cell_height = 0.42, 0.25
     else:
@@ -279,7 +300,7 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
         shades_by_panel = np.split(_shades(cells), len(panels))
         for axes, title, shades in zip(grid, panels, shades_by_panel, strict=True):
             rows = panels[title]
-            axes.imshow(shades, cmap=_SHADES, vmin=0, vmax=1, aspect="auto")
+            axes.imshow(shades, cmap=_HEAT_MAP_COLORS, vmin=0, vmax=1, aspect="auto")
             axes.grid(visible=False)
             axes.set_title(title)
             axes.set_xticks(range(len(headings)), headings, rotation=90 if is_dense else 0)
@@ -310,7 +331,7 @@ def _shades(cells: Cells) -> np.ndarray:
     """The shade of each cell, from 0 for the worst mean to 1 for the best; NaN if missing."""
     means = np.array([[cell.mean for cell in row.values()] for row in cells.table.values()])
     largest_is_best = cells.largest_is_best(cells.columns[0])
-    # Losses and costs span orders of magnitude.
+    # Losses and costs span orders of magnitude, so their shades follow the logarithm.
     values = means if largest_is_best else np.log(np.maximum(means, 1e-300))
 
     finite = values[np.isfinite(values)]
@@ -397,7 +418,7 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
 
 
 def draw_times(cells: Cells) -> StyledFigure:
-    """Draw the time to the target as bars that are divided like the mean round."""
+    """Draw the time to reach the target as bars, split in proportion to the parts of a round."""
     rows = np.arange(len(cells.table))
     count = len(cells.columns)
     width = 1 + 3.0 * max(count, 2)
@@ -405,7 +426,9 @@ def draw_times(cells: Cells) -> StyledFigure:
     with _row_panels(width, height, rows=cells.table, count=count, gap=0.14) as (figure, panels):
         for axes, column in zip(panels, cells.columns, strict=True):
             means = np.array([row[column].mean for row in cells.table.values()])
-            shares = np.array([_shares(cells, labels, column) for labels in cells.table])
+            shares = np.array(
+                [_round_part_fractions(cells, labels, column) for labels in cells.table]
+            )
             lengths = np.nan_to_num(means)[:, None] * shares  # shape (rows, parts)
 
             ends = np.zeros(len(rows))
@@ -426,8 +449,11 @@ def draw_times(cells: Cells) -> StyledFigure:
     return figure
 
 
-def _shares(cells: Cells, row: Sequence[str], column: str) -> Sequence[float]:
-    """The fraction of a round that each part takes; all of it is "other" if none was measured."""
+def _round_part_fractions(cells: Cells, row: Sequence[str], column: str) -> Sequence[float]:
+    """Return the fraction of a round that each of `ROUND_PARTS` takes for one cell.
+
+    If the parts were not measured, the whole round counts as "other".
+    """
     labels = dict(zip(cells.rows, row, strict=True))
     if cells.across is not None:
         labels[cells.across] = column
@@ -443,7 +469,15 @@ def _shares(cells: Cells, row: Sequence[str], column: str) -> Sequence[float]:
 def _row_panels(
     width: float, height: float, rows: Collection[Sequence[str]], count: int, gap: float
 ) -> Iterator[tuple[StyledFigure, Sequence[Axes]]]:
-    """A figure with panels side by side, which share one labeled row per variant."""
+    """Yield a figure and its panels, which stand side by side and share their labeled rows.
+
+    Args:
+        width: The width of the figure in inches.
+        height: The height of the figure in inches.
+        rows: The labels of each row, from top to bottom.
+        count: The number of panels.
+        gap: The space between panels, as a fraction of their width.
+    """
     with drawing(width, height) as figure:
         panels = figure.subplots(1, count, sharey=True, squeeze=False)[0]
         figure.subplots_adjust(wspace=gap)

@@ -25,13 +25,13 @@ from comlad_lab.study._tuning import Choices
 from comlad_lab.study._workers import RunJob
 from comlad_lab.tables import Table
 
-# The function that draws each figure of a table, and how to read the figure.
+# Maps each kind of figure to the function that draws it, and to the sentence that its caption adds.
 _TABLE_FIGURES = {
     "heatmap": (plots.draw_heat_map, "Darker is better."),
     "points": (plots.draw_points, "Ticks: individual seeds."),
     "time": (plots.draw_times, "Colors: the parts of a mean round."),
 }
-_SUCCESS = "attack_success_rate"
+_ATTACK_SUCCESS_RATE = "attack_success_rate"
 
 
 class _PlannedFigure(NamedTuple):
@@ -42,7 +42,15 @@ class _PlannedFigure(NamedTuple):
 
 
 class Report:
-    """The report of a study; `command` is the command line that reproduces it."""
+    """The report of a study: its tables, figures, claims and raw results.
+
+    Args:
+        results: The results of the study.
+        command: The command line that reproduces the study. The report quotes it.
+
+    Raises:
+        ConfigError: A table names an unknown value, or the study's claims function fails.
+    """
 
     def __init__(self, results: StudyResults, command: str = "") -> None:
         require_free_axis_names(results.study.axes, results.metrics)
@@ -65,7 +73,7 @@ class Report:
             self._panel_axis = axes[0]
 
     def write(self, out: Path) -> None:
-        """Write the tables, the raw results, the figures and the page to a directory."""
+        """Write the tables, the raw results, the figures and the Markdown report to a directory."""
         study = self.results.study
         markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
         write_file(out / "table.md", "\n\n".join(markdown) + "\n")
@@ -113,7 +121,7 @@ class Report:
 
     @cached_property
     def figures(self) -> dict[str, _PlannedFigure]:
-        """The caption of each figure and the function that draws it, by the stem of its file."""
+        """Maps the name of each figure to its caption and the function that draws it."""
         results = self.results
         figures = {}
         for cells, name in self._figure_names.items():
@@ -124,7 +132,7 @@ class Report:
 
         seeds = len(results.study.seeds)
         over_seeds = f": mean over {seeds} seeds" if seeds > 1 else ", for a single seed"
-        for index, metric in enumerate(self._curves()):
+        for index, metric in enumerate(self._curve_metrics()):
             name = "curves" if index == 0 else f"curves-{metric}"
             caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
             if seeds > 1:
@@ -137,11 +145,13 @@ class Report:
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."
-            figures["classes"] = _PlannedFigure(caption, lambda: draw_histograms(_classes(results)))
+            figures["classes"] = _PlannedFigure(
+                caption, lambda: draw_histograms(_class_counts(results))
+            )
         return figures
 
     def to_json(self, curves: bool = True) -> dict[str, Any]:
-        """The contents of results.json; without `curves`, only the last evaluation of each run."""
+        """Return the contents of results.json. If not `curves`, keep only the last evaluations."""
         study = self.results.study
         choices = {} if self._choices is None else self._choices.methods
         chosen = {", ".join(variant): label for variant, (label, _) in study.chosen.items()}
@@ -210,7 +220,8 @@ class Report:
 
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""
-        failed: dict[str, dict[str, list[str]]] = {}  # the seeds, by message and variant
+        # The failed seeds, indexed as `failed[message][variant]`.
+        failed: dict[str, dict[str, list[str]]] = {}
         for labels, seed, run in self.results.all_runs():
             if run.failure is not None:
                 variants = failed.setdefault(run.failure, {})
@@ -264,12 +275,12 @@ class Report:
             yield tables.traffic_table(self.results)
 
     def _image(self, name: str) -> str:
-        """The Markdown for a figure; the start of its caption is the alternative text."""
+        """Return the Markdown that shows a figure, with the start of its caption as alt text."""
         before_colon, _, _ = self.figures[name].caption.partition(":")
         first_sentence, _, _ = before_colon.partition(". ")
         return f"![{first_sentence.rstrip('.')}]({name}.png)"
 
-    def _curves(self) -> Iterable[str]:
+    def _curve_metrics(self) -> Iterable[str]:
         """The metric of each curve plot; empty if there would be too many curves."""
         study = self.results.study
         if all(cells.options.form == "points" for cells in self._tables):
@@ -307,9 +318,15 @@ def _figure_kind(cells: Cells) -> str | None:
 
 
 def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
-    """The study's tables; the accuracy hides a backdoor, so a default table gets a companion."""
-    has_rate = [_SUCCESS in run.metrics for run in results.finished]
-    is_already_shown = any(_SUCCESS in str(table.value) for table in results.study.tables)
+    """Yield the tables of the study, with added tables of the attack success rate.
+
+    Accuracy alone does not reveal a backdoor. If the runs measured an attack success rate and no
+    table shows it, each table of the default metric is followed by one of that rate.
+    """
+    has_rate = [_ATTACK_SUCCESS_RATE in run.metrics for run in results.finished]
+    is_already_shown = any(
+        _ATTACK_SUCCESS_RATE in str(table.value) for table in results.study.tables
+    )
     needs_companion = any(has_rate) and not is_already_shown
 
     for table in results.study.tables:
@@ -320,11 +337,14 @@ def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
         is_defined = all(has_rate) or not (table.worst or table.mean)
         if needs_companion and is_default and is_defined:
             title = "Attack success rate (lower is better)"
-            yield replace(table, value=_SUCCESS, title=title, best=None)
+            yield replace(table, value=_ATTACK_SUCCESS_RATE, title=title, best=None)
 
 
-def _classes(results: StudyResults) -> dict[str, ClassCounts | None]:
-    """The class counts for the first seed, by the labels of the axes that change [problem]."""
+def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
+    """Return the class counts of the first seed for each panel of the histogram, by title.
+
+    There is one panel for each combination of labels on the axes that change [problem].
+    """
     study = results.study
     seed = study.seeds[0]
     problem_axes = []

@@ -20,7 +20,12 @@ from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 
-_OVERHEAD = {"grpc_prefix": "gRPC\nprefix", "http2_frames": "HTTP/2\nframes ~", "rest": "\nother ~"}
+# The column heading of each kind of protocol overhead. A tilde marks an estimate.
+_OVERHEAD_HEADINGS = {
+    "grpc_prefix": "gRPC\nprefix",
+    "http2_frames": "HTTP/2\nframes ~",
+    "rest": "\nother ~",
+}
 
 _PARTS_CAPTION = (
     "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
@@ -29,8 +34,8 @@ _PARTS_CAPTION = (
     "rest of the round, such as waiting for other devices."
 )
 
-# The settings that the heading of a figure states, and their wording.
-_CONDITIONS = {
+# Maps each setting that a figure's heading mentions to the phrase that mentions it.
+_CONDITION_TEMPLATES = {
     "problem.kind": "Problem {}",
     "problem.model": "model {}",
     "problem.data": "data {}",
@@ -47,7 +52,7 @@ _GREEK_NAMES = {
 _GREEK_NAMES["λ"] = "lambda"  # Unicode spells it "lamda"
 
 # Braces and backslashes are not escaped, because `to_latex` inserts commands first.
-_LATEX = str.maketrans(
+_LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "%&#_$"}
     | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
     | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
@@ -90,11 +95,15 @@ def value_name(value: str) -> str:
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
-    """The sentence that says what the numbers in a table are."""
+    """Return a sentence that describes the numbers in a table.
+
+    An example is "Accuracy after 300 rounds: mean ± standard error over 3 seeds." If `with_error`
+    is false, the sentence mentions only the mean.
+    """
     options = cells.options
     mean_axes = [options.mean] if options.mean else []
     worst_axes = [options.worst] if options.worst else []
-    text = _quantity(cells, cells.values) + _reductions(mean_axes, worst_axes)
+    text = _describe_quantity(cells, cells.values) + _describe_reductions(mean_axes, worst_axes)
 
     seeds = len(cells.results.study.seeds)
     if seeds == 1:
@@ -104,8 +113,11 @@ def measured(cells: Cells, with_error: bool = True) -> str:
 
 
 def conditions(study: Study) -> str:
-    """The problem, devices and attack of a study, except settings with more than two values."""
-    distinct: dict[str, list[str]] = {key: [] for key in _CONDITIONS}
+    """Describe the problem, devices and attack of a study, for the heading of a figure.
+
+    A setting is left out if it takes more than two different values in the study.
+    """
+    distinct: dict[str, list[str]] = {key: [] for key in _CONDITION_TEMPLATES}
     for variant in study.variants():
         settings = _described_settings(variant.tables)
         for key, values in distinct.items():
@@ -117,7 +129,7 @@ def conditions(study: Study) -> str:
                     values.append(name)
 
     phrases = [
-        _CONDITIONS[key].format(" or ".join(values))
+        _CONDITION_TEMPLATES[key].format(" or ".join(values))
         for key, values in distinct.items()
         if 1 <= len(values) <= 2
     ]
@@ -125,7 +137,10 @@ def conditions(study: Study) -> str:
 
 
 def _described_settings(tables: Tables) -> dict[str, Any]:
-    """An experiment's settings by dotted key, as a caption states them; None if not applicable."""
+    """Flatten an experiment to dotted keys, with the values that a heading shows for them.
+
+    Default values are filled in. A setting that does not apply to the experiment is None.
+    """
     settings = dict(leaves(tables))
     problem: Any = PROBLEMS.builtin.get(settings.get("problem.kind", ""))
     if problem is None:  # a custom problem may split its data differently
@@ -139,6 +154,7 @@ def _described_settings(tables: Tables) -> dict[str, Any]:
         settings["problem.data"] = "on the devices"
         settings["problem.split"] = None
 
+    # If `devices.byzantine` is a list of IDs, `leaves` has turned it into one key per ID.
     listed_attackers = [key for key in settings if key.startswith("devices.byzantine.")]
     if listed_attackers:
         settings["devices.byzantine"] = len(listed_attackers)
@@ -149,7 +165,7 @@ def _described_settings(tables: Tables) -> dict[str, Any]:
 
 
 def caption(cells: Cells, mark: str = "Bold") -> str:
-    """The caption of a table; `mark` names the way in which the best cells are marked."""
+    """Return the caption of a table. `mark` says how the best cells look, such as "Bold" or "*"."""
     text = measured(cells)
     is_comparison = len(cells.table) > 1
     if is_comparison:
@@ -176,7 +192,8 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
     """The table of the attacks that `[search]` chose for each method, and its caption."""
-    winners: dict[tuple[str, ...], dict[str, str]] = {}  # by method and label
+    # The description of each winning attack, indexed as `winners[method][label]`.
+    winners: dict[tuple[str, ...], dict[str, str]] = {}
     for trial in results.trials:
         for label in trial.chosen_as:
             found_nothing = label == SEARCHED and trial.is_default
@@ -222,7 +239,9 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Tab
 
 def _tuning_caption(choices: Choices) -> str:
     cells = choices.cells
-    objective = _quantity(cells, cells.values[:1]) + _reductions(choices.mean, choices.worst)
+    objective = _describe_quantity(cells, cells.values[:1]) + _describe_reductions(
+        choices.mean, choices.worst
+    )
     seeds = ", ".join(map(str, choices.grid.study.seeds))
     best = "largest" if cells.largest_is_best(cells.columns[0]) else "smallest"
     text = f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}."
@@ -235,7 +254,7 @@ def _tuning_caption(choices: Choices) -> str:
     return text
 
 
-def _reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
+def _describe_reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
     """A phrase such as ", mean over data, for the worst attack"; empty without such axes."""
     text = ""
     if mean_axes:
@@ -245,7 +264,7 @@ def _reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
     return text
 
 
-def _quantity(cells: Cells, values: Sequence[str]) -> str:
+def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
     """Describe the values of a table and the point in a run at which they are measured."""
     if cells.target is not None:
         return _cost_of_target(cells, cells.target)
@@ -253,14 +272,15 @@ def _quantity(cells: Cells, values: Sequence[str]) -> str:
     names = []
     for value in values:
         unit = " in %" if cells.is_percent(value) else ""
-        names.append(_meaning(value) + unit)
+        names.append(_describe_value(value) + unit)
     text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
-    if text[:1].isascii():  # ε and its capital are different symbols
+    # Capitalize only ASCII letters: the capital of a Greek letter such as ε is a different symbol.
+    if text[:1].isascii():
         text = text[:1].upper() + text[1:]
 
     if cells.options.last:
         return f"{text}, mean over the last {cells.options.last:.0%} of the rounds"
-    if all(is_reference(value) for value in values):  # functions see the whole run
+    if all(is_reference(value) for value in values):  # a function is not tied to one point in a run
         return text
 
     amounts = {
@@ -289,7 +309,7 @@ def _cost_of_target(cells: Cells, target: float) -> str:
     return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches {goal}"
 
 
-def _meaning(value: str) -> str:
+def _describe_value(value: str) -> str:
     """The first line of a function's docstring, or the name of a metric."""
     line = ""
     if is_reference(value):
@@ -306,7 +326,7 @@ def to_latex(cells: Cells) -> str:
     """The table in LaTeX; requires the booktabs package."""
 
     def latex_row(texts: Sequence[str]) -> str:
-        return " & ".join(text.translate(_LATEX) for text in texts) + r" \\"
+        return " & ".join(text.translate(_LATEX_ESCAPES) for text in texts) + r" \\"
 
     table = study_table(cells, emphasize=lambda text: r"\textbf{" + text + "}")
     number_columns = len(table.columns) - table.text_columns
@@ -327,15 +347,15 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
     """The table of each variant's bytes by direction and protocol layer, and its caption."""
     counted = {layer for run in results.finished for layer in run.bytes["up"]}
     layers = [layer for layer in LAYERS if layer in counted]
-    overhead = _OVERHEAD if any(run.overhead for run in results.finished) else {}
+    overhead = _OVERHEAD_HEADINGS if any(run.overhead for run in results.finished) else {}
     keys = [*layers, *overhead]
 
     rows = []
     for labels, runs in results.runs.items():
         finished = [run for run in runs if run.failure is None]
         if finished:
-            up = [_mean_bytes(finished, "up", key) for key in keys]
-            down = [_mean_bytes(finished, "down", key) for key in keys]
+            up = [_format_mean_bytes(finished, "up", key) for key in keys]
+            down = [_format_mean_bytes(finished, "down", key) for key in keys]
             no_labels = [""] * len(labels)
             rows.append([*labels, "up", *up])
             rows.append([*no_labels, "down", *down])
@@ -345,7 +365,7 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
     return table, "Bytes per round and device."
 
 
-def _mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
+def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
     """Format the mean bytes per round and device, for a layer or a kind of overhead."""
     per_round = []
     for run in runs:
@@ -355,7 +375,8 @@ def _mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
     count = fmean(per_round)
     if math.isnan(count):
         return "–"
-    return f"{count:,.0f}" if count >= 99.95 else f"{count:.1f}"
+    is_large = count >= 99.95  # with one decimal, it would be shown as 100.0 or more
+    return f"{count:,.0f}" if is_large else f"{count:.1f}"
 
 
 def parts_table(results: StudyResults) -> tuple[Table, str]:
@@ -432,7 +453,8 @@ def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
             **{name: run.final.get(name, math.nan) for name in results.metrics},
             "rounds": run.rounds[-1] if run.rounds else 0,
             **run.totals,
-            "failure": run.failure or "",  # the columns from "seed" to here are numbers
+            # The columns before "failure", starting at "seed", hold numbers. The rest hold text.
+            "failure": run.failure or "",
             "clock": "simulated" if run.is_simulated else "measured",
             "model_sha256": run.model_sha256,
         }

@@ -43,52 +43,90 @@ from comlad.runs import (
 from comlad_lab.text import devices_in_a_round
 
 # Increase this whenever the same experiment gives different results than before.
-_VERSION = 7
+_CACHE_VERSION = 7
 
 
 class CurvePoint(NamedTuple):
-    """One evaluation of the model; the other fields are totals since the start of the run."""
+    """One evaluation of the model during a run.
+
+    Args:
+        rounds: The number of rounds completed before the evaluation.
+        metrics: Maps the name of each metric to its value.
+        uplink: The message bytes that all devices have sent so far.
+        seconds: The time that the rounds have taken so far.
+        traffic: The bytes sent in both directions so far.
+    """
 
     rounds: int
     metrics: Metrics
-    uplink: int = 0  # message bytes of all devices
+    uplink: int = 0
     seconds: float = 0.0
-    traffic: int = 0  # bytes in both directions
+    traffic: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """The metrics, traffic and time of a run; the curves have one entry per evaluation."""
+    """The metrics, traffic and time of one run.
 
-    rounds: Sequence[int] = ()  # completed at each evaluation, starting at 0
-    metrics: Mapping[str, Sequence[float]] = field(default_factory=dict)  # NaN: missing or infinite
-    uplink: Sequence[int] = ()  # cumulative message bytes of all devices
-    seconds: Sequence[float] = ()  # cumulative, without evaluations
-    bytes: Bytes = field(default_factory=dict)  # the totals by direction and layer
-    overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # as in summary.json
-    devices: int = 0  # per round
-    # The payload bits per round, device and parameter, and their lower bound or NaN.
+    `rounds`, `uplink`, `traffic`, `seconds` and each of `metrics` are curves with one entry per
+    evaluation.
+
+    Attributes:
+        rounds: The number of rounds completed at each evaluation, starting at 0.
+        metrics: Maps the name of each metric to its curve. Missing and infinite values are NaN.
+        uplink: The cumulative message bytes that all devices have sent.
+        seconds: The cumulative time of the rounds, without the time of evaluations.
+        bytes: The total bytes, indexed as `bytes[direction][layer]`.
+        overhead: The protocol overhead in each direction, as in summary.json.
+        devices: The number of devices that take part in each round.
+        bits: Two numbers: the payload bits sent per round, device and parameter, and the
+            compressor's lower bound on them (NaN if it has none). Empty if the run failed.
+        model_sha256: The digest of the final model.
+        skipped: The number of rounds in which the model took no step.
+        failure: The reason why the run ended early or did not start; None if it finished.
+        warnings: The warnings that the run produced.
+        caught: A pair [device, round] for each device that an audit excluded.
+        added_rounds: The number of rounds that rollbacks and failed audits added to the run.
+        subset_gradients: The number of subset gradients that the devices and the server computed.
+            It is counted only if audits are on.
+        traffic: The cumulative bytes in both directions, at the outermost measured protocol layer.
+        round_seconds: On emulated links, maps each part of a round to its mean duration.
+        is_distorted: Whether the link emulator could not keep up, so that times may be too long.
+        is_simulated: Whether `seconds` is simulated rather than measured.
+        closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
+        versions: The versions of the libraries, as in summary.json.
+    """
+
+    rounds: Sequence[int] = ()
+    metrics: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    uplink: Sequence[int] = ()
+    seconds: Sequence[float] = ()
+    bytes: Bytes = field(default_factory=dict)
+    overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    devices: int = 0
     bits: Sequence[float] = ()
     model_sha256: str = ""
-    skipped: int = 0  # rounds without a step
-    failure: str | None = None  # why the run ended early or did not start
+    skipped: int = 0
+    failure: str | None = None
     warnings: Sequence[str] = field(default_factory=list)
-    caught: Sequence[Sequence[int]] = field(default_factory=list)  # (device, round) of exclusions
-    added_rounds: int = 0  # by rollbacks and late failed audits
-    subset_gradients: int = 0  # computed on devices and server; counted only with audits
-    traffic: Sequence[int] = ()  # cumulative bytes in both directions, at the outermost layer
-    round_seconds: Mapping[str, float] = field(default_factory=dict)  # by part, on emulated links
-    is_distorted: bool = False  # the link emulator could not keep up
-    is_simulated: bool = False  # `seconds` are simulated rather than measured
-    closed: int = 0  # the rounds that `bytes` covers; 0 means those of the last evaluation
-    versions: Mapping[str, str] = field(default_factory=dict)  # as in summary.json
+    caught: Sequence[Sequence[int]] = field(default_factory=list)
+    added_rounds: int = 0
+    subset_gradients: int = 0
+    traffic: Sequence[int] = ()
+    round_seconds: Mapping[str, float] = field(default_factory=dict)
+    is_distorted: bool = False
+    is_simulated: bool = False
+    closed: int = 0
+    versions: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **others: Any) -> "RunResult":
         """Build a result from its evaluations; `others` sets the remaining fields."""
         # The last evaluation determines the order of the metrics.
         names = dict.fromkeys(name for point in reversed(points) for name in point.metrics)
-        metrics = {name: [_number(point.metrics.get(name)) for point in points] for name in names}
+        metrics = {
+            name: [_nan_if_none(point.metrics.get(name)) for point in points] for name in names
+        }
         return cls(
             rounds=[point.rounds for point in points],
             metrics=metrics,
@@ -105,7 +143,7 @@ class RunResult:
 
     @property
     def is_reusable(self) -> bool:
-        """False if the run is repeated when the study is started again."""
+        """Whether a study may take this result from its cache instead of repeating the run."""
         return self.has_begun and not self.is_distorted
 
     @property
@@ -116,20 +154,27 @@ class RunResult:
     @property
     def totals(self) -> Mapping[str, float]:
         """The totals of the whole run, by their column name in results.csv."""
-        sent, bound = self.bits or (math.nan, math.nan)
+        sent_bits, bound_bits = self.bits or (math.nan, math.nan)
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
             "seconds": self.seconds[-1] if self.seconds else 0.0,
             "skipped_rounds": self.skipped,
-            "payload_bits": sent,
-            "payload_bits_bound": bound,
-            "saving": 32 / sent if sent else math.nan,  # compared with float32, as in the papers
+            "payload_bits": sent_bits,
+            "payload_bits_bound": bound_bits,
+            "saving": 32 / sent_bits
+            if sent_bits
+            else math.nan,  # compared with float32, as in the papers
         }
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
-        """A metric after the fraction `start` of the rounds, up to and including `end`.
+        """Return the values of a metric in a part of the run. NaN is replaced by infinity.
 
-        Non-finite values become infinity.
+        For example, `start=0.8` selects the evaluations in the last fifth of the rounds.
+
+        Args:
+            metric: The name of the metric.
+            start: The exclusive start, as a fraction of the rounds.
+            end: The inclusive end, as a fraction of the rounds.
         """
         curve = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
@@ -137,7 +182,7 @@ class RunResult:
         return np.extract((rounds > start * last) & (rounds <= end * last), curve)
 
     def per_round(self, count: float | None) -> float:
-        """A total of the run, per round and device; NaN if it was not counted."""
+        """Divide a total of the run by its rounds and devices. Returns NaN if `count` is None."""
         rounds = self.closed or self.rounds[-1]
         return math.nan if count is None else count / (rounds * self.devices)
 
@@ -152,10 +197,16 @@ class RunResult:
         return axes[name]
 
     def value(self, metric: str, axis: str = "rounds", limit: float = math.inf) -> float:
-        """A metric at the end, or interpolated where the rounds, bytes or seconds reach a limit.
+        """Return a metric at the end of the run, or interpolated at an earlier point.
 
-        Also accepts "uplink_bytes" and "seconds". NaN if the run failed or lacks the metric.
-        A limit on the rounds does not count the `added_rounds`, which repair the model.
+        Args:
+            metric: The name of a metric, "uplink_bytes" or "seconds".
+            axis: The unit of `limit`; see the method `axis`.
+            limit: The point at which to read the metric. A limit in rounds is extended by
+                `added_rounds`, because those rounds only make up for the damage of an attack.
+
+        Returns:
+            The value, or NaN if the run failed or lacks the metric.
         """
         curves = {"uplink_bytes": self.uplink, "seconds": self.seconds, **self.metrics}
         values = curves.get(metric, ())
@@ -170,6 +221,9 @@ class RunResult:
         """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does.
 
         Args:
+            metric: The name of the metric.
+            target: The value to reach.
+            axis: The unit of the result; see the method `axis`.
             largest: Whether the metric must rise to the target, rather than fall to it.
         """
         for value, cost in zip(self.metrics.get(metric, ()), self.axis(axis), strict=False):
@@ -193,13 +247,18 @@ class RunResult:
         )
 
 
+# The name of a column of results.csv, a "FILE.py:FUNCTION", or a function of a run.
 Measure = str | Callable[[RunResult], float]
 
 
 def measure(value: Measure, run: RunResult) -> float:
-    """Measure a run by a column of results.csv, a function, or a loaded "FILE.py:FUNCTION".
+    """Compute one number that describes a run.
 
-    The result is infinite if the run diverged, and NaN if it failed for a different reason.
+    Returns:
+        The number. It is infinite if the run diverged, and NaN if it failed for a different reason.
+
+    Raises:
+        ConfigError: A function that was named as "FILE.py:FUNCTION" raised an exception.
     """
     if run.failure is not None:
         losses = run.metrics.get("loss", ())
@@ -221,8 +280,8 @@ def load_result(file: Path) -> RunResult | None:
     with suppress(OSError, ValueError, TypeError, KeyError):
         table = json.loads(file.read_text("utf-8"))["result"]
         for name, values in table["metrics"].items():
-            table["metrics"][name] = [_number(value) for value in values]
-        table["bits"] = [_number(value) for value in table["bits"]]
+            table["metrics"][name] = [_nan_if_none(value) for value in values]
+        table["bits"] = [_nan_if_none(value) for value in table["bits"]]
         return RunResult(**table)
     return None
 
@@ -254,7 +313,7 @@ def result_key(
         data: The source of the devices' local data, if the study sets one.
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         simulator: The variant's custom `Simulator`, if any.
-        report: The study's key `report`.
+        report: Whether honest devices report metrics on held-out local data.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
@@ -263,13 +322,16 @@ def result_key(
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
-    tables, digests = without_directories(tables)  # the directory of a study may be moved
+    # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
+    tables, digests = without_directories(tables)
 
     files = {name: digest.hex() for name, digest in digests.items()}
-    content = {"version": _VERSION, "engine": engine, "experiment": tables, "files": files}
+    content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
-        if content["traces"]:  # results from when all devices shared one position are outdated
+        # Earlier versions started all devices at the same position in a trace. This entry
+        # invalidates the results that those versions cached.
+        if content["traces"]:
             content["trace_positions"] = "per device"
     if experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
@@ -321,16 +383,21 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
 
 
 class Evaluations:
-    """Collects a run's curve: the server's evaluations, or the sites' if the server has none."""
+    """Collects the evaluations of a run, round by round, and builds its `RunResult`.
+
+    The curves follow the server's evaluations. If the server evaluates nothing, they follow the
+    site metrics, which the devices measure on their local data.
+    """
 
     def __init__(self) -> None:
         self._latest = CurvePoint(rounds=0, metrics={})
         self._server_points: list[CurvePoint] = []
-        self._site_points: dict[int, CurvePoint] = {}  # by the number of completed rounds
+        self._site_points: dict[int, CurvePoint] = {}  # keyed by the number of completed rounds
 
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
-        self._add_sites(record.sites)  # they describe the model before the round
+        # A round's site metrics describe the model before that round, so add them first.
+        self._add_sites(record.sites)
 
         traffic = sum(_outermost_bytes(layers) for layers in totals.bytes.values())
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
@@ -353,7 +420,7 @@ class Evaluations:
         network = summary.get("network", {})
         audit = summary.get("audit", {})
         weight_warnings = summary.get("weights", {}).get("warnings", ())
-        exclusions = [catch for catch in audit.get("caught", ()) if catch["out"]]
+        exclusions = [finding for finding in audit.get("caught", ()) if finding["out"]]
         return RunResult.of_curve(
             self._curve(metrics_from_json(summary["initial"])),
             bytes=summary["bytes"],
@@ -363,7 +430,7 @@ class Evaluations:
             skipped=summary.get("skipped", {"rounds": 0})["rounds"],
             failure=summary.get("stopped"),
             warnings=[*weight_warnings, *summary.get("warnings", ())],
-            caught=[[catch["device"], catch["round"]] for catch in exclusions],
+            caught=[[finding["device"], finding["round"]] for finding in exclusions],
             added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
             subset_gradients=sum(audit.get("subset_gradients", {}).values()),
             round_seconds=network.get("round_seconds", {}),
@@ -374,6 +441,7 @@ class Evaluations:
         )
 
     def _add_sites(self, combined: Mapping[str, float]) -> None:
+        """Record the combined site metrics of the model after the latest completed round."""
         if combined:
             point = self._latest._replace(metrics=site_metrics(combined))
             self._site_points[point.rounds] = point
@@ -410,7 +478,10 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
-    """The result as JSON, with null for non-finite numbers; `curves` keeps all evaluations."""
+    """Convert a result to JSON values. If not `curves`, keep only the last evaluation.
+
+    Non-finite metrics and bit counts become None.
+    """
     kept = slice(None) if curves else slice(-1, None)
     table = {entry.name: getattr(result, entry.name) for entry in fields(result)}
     for name in ("rounds", "uplink", "seconds", "traffic"):
@@ -422,6 +493,6 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
     return table
 
 
-def _number(value: float | None) -> float:
+def _nan_if_none(value: float | None) -> float:
     """Convert JSON's null back to NaN."""
     return math.nan if value is None else value

@@ -27,7 +27,7 @@ from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, wo
 
 logger = logging.getLogger(__name__)
 
-_DEFAULT_TASKS = (
+_DEFAULT_TASKS_WARNING = (
     '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
     "reshuffled data rather than redundancy; set tasks explicitly"
 )
@@ -35,17 +35,27 @@ _DEFAULT_TASKS = (
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """Where and how the runs of a study are computed; none of these affects the results."""
+    """Where and how the runs of a study are computed. None of these options affects the results.
 
-    jobs: int | None = None  # parallel runs on this machine (default: one per core)
-    on: str | None = None  # the address of a Dask cluster to use instead
-    shard: str | None = None  # "I/N"; all shards share the output directory
-    hidden: bool = False  # show no progress
-    keep_runs: bool = False  # keep the output directory of each networked run
+    Args:
+        jobs: The number of parallel runs on this machine (default: one per core, or a single run
+            with the processes engine).
+        on: The address of a Dask cluster that computes the runs, as "dask://HOST:PORT".
+        shard: "I/N" computes only the I-th of N parts of the runs. All shards must share the output
+            directory.
+        hidden: Whether to hide the progress.
+        keep_runs: Whether to keep the output directory of each networked run.
+    """
+
+    jobs: int | None = None
+    on: str | None = None
+    shard: str | None = None
+    hidden: bool = False
+    keep_runs: bool = False
 
     def __post_init__(self) -> None:
         require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
-        self.shard_numbers()
+        self.shard_numbers()  # raises ConfigError if `shard` is malformed
 
     def shard_numbers(self) -> tuple[int, int]:
         """The zero-based index of the shard, and the number of shards."""
@@ -61,7 +71,18 @@ class UnfinishedShardsError(Exception):
 
 
 class Runner:
-    """Runs the experiments of a study; raises ConfigError if none of its variants is valid."""
+    """Plans the runs of a study, and computes those that are not in the cache.
+
+    An invalid variant does not stop the study. Its runs are reported as failed.
+
+    Args:
+        study: The study. Its [tune] and [search] tables are left to `complete_study`.
+        out: The output directory. The cache is its subdirectory `runs`.
+        options: Where and how the runs are computed.
+
+    Raises:
+        ConfigError: No variant is valid.
+    """
 
     def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
         if study.engine == "processes":
@@ -103,7 +124,9 @@ class Runner:
             report=study.report,
         )
 
-        if not experiment.devices.byzantine_count:  # studies use this as the no-attack baseline
+        # A variant without Byzantine devices is the usual baseline, so its unused attack does not
+        # deserve a warning.
+        if not experiment.devices.byzantine_count:
             experiment = replace(experiment, attack=None)
         warnings = list(experiment_warnings(experiment))
         if simulator is not None:
@@ -125,35 +148,43 @@ class Runner:
         )
 
     def load_cached(self) -> dict[str, RunResult]:
-        """The cached results by key; raises ConfigError if the study names an unknown metric."""
-        wanted = _named_metrics(self._study)
+        """Load the cached results by key, and check the names of the metrics that the study uses.
+
+        Raises:
+            ConfigError: The study names a metric that its runs do not provide.
+        """
+        named_metrics = _metrics_to_check(self._study)
         cached = self._load(job.key for job in self.jobs)
         metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
 
-        # Try one job per dataset; otherwise a misspelled name would load the data of every run.
+        # If a name is not among the cached metrics, prepare a job to learn which metrics it has.
+        # One job per dataset suffices; otherwise a misspelled name would load the data of every
+        # run.
         job_by_dataset = {}
         for job in self.jobs:
             dataset = [job.tables.get(key) for key in ("problem", "evaluation", "local")]
             job_by_dataset[str(dataset)] = job
         for job in job_by_dataset.values():
-            if any(name not in metrics for _, name in wanted):
+            if any(name not in metrics for _, name in named_metrics):
                 names, _ = _try_to_start(job)
                 metrics.update(dict.fromkeys(names))
 
         if metrics:  # otherwise no run can start, and each reports its own error
-            for key, name in wanted:
+            for key, name in named_metrics:
                 require_known(key, name, [*metrics, *RunResult().totals])
         return cached
 
     def describe(self) -> None:
         """Print whether each run is finished, missing or invalid, without training."""
         finished_keys = {key for key, run in self.load_cached().items() if run.is_reusable}
-        failures: dict[str, str | None] = {}  # runs that differ only in the attack are tried once
-        finished = 0
-        impossible = 0
+        # Maps a setup to the reason why it cannot start, or to None. Runs that differ only in their
+        # attack share a setup, so that it is tried only once.
+        failures: dict[str, str | None] = {}
+        finished_count = 0
+        invalid_count = 0
         for job in self.jobs:
             if job.key in finished_keys:
-                finished += 1
+                finished_count += 1
                 print(f"finished  {job.name}")
                 continue
 
@@ -162,7 +193,7 @@ class Runner:
             if setup not in failures:
                 _, failures[setup] = _try_to_start(job)
             if failures[setup]:
-                impossible += 1
+                invalid_count += 1
                 print(f"invalid   {job.name}: {failures[setup]}")
             else:
                 print(f"missing   {job.name}")
@@ -171,13 +202,20 @@ class Runner:
             print(f"invalid   {self._variants[labels]}: {error}")
         self._log_warnings()
 
-        summary = f"{len(self.jobs)} runs, {finished} finished"
-        if impossible:
-            summary += f", {impossible} cannot start"
+        summary = f"{len(self.jobs)} runs, {finished_count} finished"
+        if invalid_count:
+            summary += f", {invalid_count} cannot start"
         print(summary)
 
     def run(self, *, warn: bool = True) -> StudyResults:
-        """Compute the missing runs of this shard; raises UnfinishedShardsError if others remain."""
+        """Compute the missing runs of this shard, and return the results of the whole study.
+
+        Args:
+            warn: Whether to log the warnings about the variants first.
+
+        Raises:
+            UnfinishedShardsError: The results of other shards are still missing.
+        """
         if warn:
             for labels, error in self._invalid.items():
                 logger.warning("%s: %s", self._variants[labels], error)
@@ -213,7 +251,7 @@ class Runner:
         index, shards = self._options.shard_numbers()
         return int(key, 16) % shards == index
 
-    def _compute(self, jobs: Sequence[RunJob], finished: int) -> dict[str, RunResult]:
+    def _compute(self, jobs: Sequence[RunJob], cached_count: int) -> dict[str, RunResult]:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
         if any("network" in job.tables and job.engine == "processes" for job in jobs):
             check_requirements()
@@ -221,12 +259,14 @@ class Runner:
             self._directory.mkdir(parents=True, exist_ok=True)
 
         results = {}
-        total = finished + len(jobs)
+        total = cached_count + len(jobs)
         bar = None if self._options.hidden else progress_bar(total)
         with bar or nullcontext(lambda done, text: None) as show_progress:
-            show_progress(finished, "runs")
+            show_progress(cached_count, "runs")
             with interrupt_on_signals(), self._workers(len(jobs)) as submit:
-                for done, (job, result) in enumerate(run_jobs(submit, jobs), start=finished + 1):
+                for done, (job, result) in enumerate(
+                    run_jobs(submit, jobs), start=cached_count + 1
+                ):
                     save_result(self._directory / f"{job.key}.json", job.tables, result)
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
@@ -258,9 +298,15 @@ class Runner:
 
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
-    """The warnings about misleading labels, each with the first variant that it applies to."""
+    """Find settings that make a comparison misleading, such as a label that has no effect.
+
+    Returns:
+        A map from each warning to the first variant that it applies to.
+    """
     warnings: dict[str, Variant] = {}
-    default_tasks: dict[bool, Variant] = {}  # by whether the variant is redundant
+    # Among the variants that leave `coding.tasks` at its default, this holds the first one with
+    # redundancy (key True) and the first one without (key False).
+    default_tasks: dict[bool, Variant] = {}
     for variant in variants:
         settings = dict(leaves(variant.tables))
         for axis, key in _overridden_keys(study, variant, settings):
@@ -273,15 +319,16 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
             default_tasks.setdefault(is_redundant, variant)
 
     if len(default_tasks) == 2:  # variants with and without redundancy rely on the default
-        warnings[_DEFAULT_TASKS] = default_tasks[True]
+        warnings[_DEFAULT_TASKS_WARNING] = default_tasks[True]
     return warnings
 
 
 def _overridden_keys(
     study: Study, variant: Variant, settings: Mapping[str, object]
 ) -> Iterator[tuple[str, str]]:
-    """Each axis whose label a later axis partly undoes, with the first affected key."""
-    # Overriding these keys is intended.
+    """Yield each axis whose label a later axis partly undoes, with the first affected key."""
+    # Some overrides are intended: those of the network, those chosen by tuning or searching, and
+    # the removal of all attackers.
     _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
     exempt = ["network.", *chosen]
     if settings.get("devices.byzantine") == 0:
@@ -310,8 +357,11 @@ def _try_to_start(job: RunJob) -> tuple[list[str], str | None]:
     return metrics, None
 
 
-def _named_metrics(study: Study) -> list[tuple[str, str]]:
-    """The key and name of each metric that the runs must provide, except the loss."""
+def _metrics_to_check(study: Study) -> list[tuple[str, str]]:
+    """Return the metrics that the study names and that can be checked before any run.
+
+    Each entry is a pair: the setting that names the metric, and the metric's name.
+    """
     named = [("curves", name) for name in study.curves]
     for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
         if options is not None and options.by is not None:

@@ -1,5 +1,7 @@
 """Search for the strongest attack against each method of a study.
 
+A *method* is a variant of the study without its label on the "attack" axis.
+
 Every attack is first tried with its default parameters. An evolution strategy then mutates the
 parameters and schedules of the strongest attacks on one seed, and the finalists are compared on
 more seeds. The search never uses the study's own seeds, so a lucky attack cannot bias the reported
@@ -29,11 +31,15 @@ from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
 from comlad_lab.study._simulator import read_variant
 
-_FIRST_SEED = 2_000_000  # above the tuning seeds
-_GENERATION = 8  # attacks per method and generation
-_LEADERS = 3  # the number of parents, and of finalists
-_MUTATIONS_PER_PARENT = 10 * _GENERATION  # an upper bound; most are never drawn
+_FIRST_SEARCH_SEED = 2_000_000  # above the tuning seeds
+_GENERATION_SIZE = 8  # attacks per method and generation
+# The strongest attacks so far are the leaders. They become the parents of the next generation, and
+# in the end the finalists.
+_LEADER_COUNT = 3
+# Mutations are drawn lazily until a generation is full, so this limit is rarely reached.
+_MAX_MUTATIONS_PER_PARENT = 10 * _GENERATION_SIZE
 
+# Hand-picked attacks that are tried before any mutation.
 _FIRST_GENERATION: tuple[Tables, ...] = (
     {"kind": "shift", "adapt": True},
     {"kind": "shift", "adapt": True, "noise": 1.0},
@@ -49,7 +55,14 @@ _FIRST_GENERATION: tuple[Tables, ...] = (
 def with_strongest_attacks(
     study: Study, out: Path, options: RunOptions
 ) -> tuple[Study, list[Trial]]:
-    """Return the study with the strongest attacks filled in, and all attacks that were tried."""
+    """Run the search, and fill the strongest attacks into the study.
+
+    Returns:
+        The study with its placeholder attacks replaced, and all attacks that were tried.
+
+    Raises:
+        ConfigError: The study is sharded, has no attackers, or names an unknown metric.
+    """
     search = study.search
     assert search is not None
     _, shards = options.shard_numbers()
@@ -66,7 +79,8 @@ def with_strongest_attacks(
     require(bool(searches), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
 
     objective = _objective(search, study.tables[0])
-    Runner(study, out, options).load_cached()  # rejects unknown values before the search
+    # Raise the error for an unknown metric now, rather than after the whole search.
+    Runner(study, out, options).load_cached()
 
     def run_trials(propose: Callable[[_MethodSearch], Iterable[Trial]], seeds: int = 1) -> None:
         """Run the attacks that are proposed for each method, and record their scores."""
@@ -85,7 +99,7 @@ def with_strongest_attacks(
             experiment={},
             directory=study.directory,
             axes={"trial": overrides},
-            seeds=tuple(range(_FIRST_SEED, _FIRST_SEED + seeds)),
+            seeds=tuple(range(_FIRST_SEARCH_SEED, _FIRST_SEARCH_SEED + seeds)),
             data=study.data,
             report=study.report,
         )
@@ -94,8 +108,8 @@ def with_strongest_attacks(
             method.trials[str(trial)] = _scored(trial, results.runs[(name,)], objective)
 
     run_trials(_MethodSearch.known_attacks)
-    for spent in range(0, search.budget, _GENERATION):
-        count = min(_GENERATION, search.budget - spent)
+    for spent in range(0, search.budget, _GENERATION_SIZE):
+        count = min(_GENERATION_SIZE, search.budget - spent)
         run_trials(partial(_MethodSearch.next_generation, count=count))
     run_trials(_MethodSearch.finalists, seeds=search.seeds)
 
@@ -124,7 +138,7 @@ class _MethodSearch:
 
     def __init__(self, study: Study, variant: Variant) -> None:
         self.variant = variant
-        self.trials: dict[str, Trial] = {}  # the scored trials, by name
+        self.trials: dict[str, Trial] = {}  # maps `str(trial)` to the scored trial
         self._study = study
         self._rng = np.random.default_rng(0)
 
@@ -133,7 +147,11 @@ class _MethodSearch:
         return {**self.variant.tables, "attack": attack}
 
     def known_attacks(self) -> Iterator[Trial]:
-        """The defaults of every attack but `shift`, a sleeper attack, and the study's attacks."""
+        """Yield the attacks that the search starts from.
+
+        These are every registered attack except `shift` with its default parameters, a sleeper
+        attack that begins in the last fifth of the rounds, and the attacks in the study file.
+        """
         defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
         last_fifth = {"first": self.variant.tables["rounds"] * 4 // 5}
         sleeper = {"kind": "class-swap", "schedule": last_fifth}
@@ -159,10 +177,13 @@ class _MethodSearch:
         ranked = self._ranked()
         defaults = [trial for trial in ranked if trial.is_default]
         others = [trial for trial in ranked if not trial.is_default]
-        return defaults[:_LEADERS] + others[:_LEADERS]
+        return defaults[:_LEADER_COUNT] + others[:_LEADER_COUNT]
 
     def winners(self) -> Mapping[str, Trial]:
-        """The best default attack and the best overall; empty if the method cannot run."""
+        """Map the labels `BEST_DEFAULT` and `SEARCHED` to their strongest trials.
+
+        The result is empty if the method cannot run.
+        """
         # The finalists ran on the most seeds, so this stable sort puts them first.
         ranked = sorted(self._ranked(), key=lambda trial: -len(trial.values))
         defaults = [trial for trial in ranked if trial.is_default]
@@ -176,16 +197,18 @@ class _MethodSearch:
         return sorted(scored, key=lambda trial: -trial.harm)
 
     def _mutations(self) -> Iterator[Tables]:
+        """Yield random mutations of the strongest attacks so far."""
         ranked = [trial.attack for trial in self._ranked()]
         # Always include a `shift` attack, since the leaders may have no parameters to mutate.
         shifts = [attack for attack in ranked if attack["kind"] == "shift"]
-        parents = ranked[:_LEADERS] + shifts[:1]
+        parents = ranked[:_LEADER_COUNT] + shifts[:1]
 
-        for _ in range(_MUTATIONS_PER_PARENT):
+        for _ in range(_MAX_MUTATIONS_PER_PARENT):
             for parent in parents:
                 experiment = self._experiment(parent)
                 changes = _mutate(experiment.attack, self._rng)
-                # Only audits punish an attack, so only then can it pay to attack less often.
+                # Attacking less often can pay off only with audits, since nothing else punishes an
+                # attack.
                 if experiment.audit is not None and self._rng.random() < 0.5:
                     changes["schedule"] = _random_schedule(experiment.rounds, self._rng)
                 yield {**parent, **changes}
@@ -212,7 +235,11 @@ class _MethodSearch:
 
 
 def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
-    """Randomly mutate the real-valued and categorical parameters of an attack."""
+    """Randomly change the real-valued and categorical parameters of an attack.
+
+    Returns:
+        The new value of each parameter that was changed.
+    """
     hints = get_type_hints(type(attack))
     changes: dict[str, Any] = {}
     for field in fields(attack):
@@ -235,7 +262,8 @@ def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
 
 def _mutated_number(value: float, rng: Generator) -> float:
     """Multiply a number by a log-normal factor, and round it to two significant digits."""
-    # Prefer small steps: the best size is often just below what the aggregator filters out.
+    # Prefer small steps, because the strongest attack is often just small enough to pass the
+    # aggregator.
     deviation = 0.2 if rng.random() < 0.6 else 0.8
     step = rng.normal(0, deviation)
     mutated = value * math.exp(step)

@@ -57,16 +57,22 @@ def read_variant(
         return experiment, None
 
     names_class = isinstance(table, Mapping) and is_reference(table.get("kind"))
-    form = 'must be a table such as { kind = "FILE.py:CLASS" }'
-    require(names_class, "simulator", table, form, code="wrong-type")
+    form_requirement = 'must be a table such as { kind = "FILE.py:CLASS" }'
+    require(names_class, "simulator", table, form_requirement, code="wrong-type")
 
     with error_context("[simulator]"):
         if engine != "inprocess":
             raise ConfigError('requires engine = "inprocess"', code="conflict")
         parameters = load_references(table, directory)
-        cls: Any = loaded_function(parameters.pop("kind"))  # a class is callable too
-        methods = "must name a class with the methods check, warnings and __call__"
-        require(issubclass(cls, Simulator), "kind", table["kind"], methods, code="wrong-type")
-        simulator: Simulator = read_fields(cls, parameters)
+        simulator_class: Any = loaded_function(parameters.pop("kind"))  # a class is callable too
+        class_requirement = "must name a class with the methods check, warnings and __call__"
+        require(
+            issubclass(simulator_class, Simulator),
+            "kind",
+            table["kind"],
+            class_requirement,
+            code="wrong-type",
+        )
+        simulator: Simulator = read_fields(simulator_class, parameters)
         simulator.check(experiment)
     return experiment, simulator

@@ -16,17 +16,32 @@ Labels = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The best label on the tuned axis for one method."""
+    """The best label on the tuned axis for one method.
+
+    Attributes:
+        label: The chosen label.
+        scores: Maps each label to its worst-case score. The score is not finite if a run failed or
+            missed the target.
+        is_at_end: Whether the chosen label has the smallest or largest value of the grid, in which
+            case a wider grid may be better.
+    """
 
     label: str
-    scores: Mapping[str, float]  # by label; not finite if a run failed or missed the target
-    is_at_end: bool  # the label is at the edge of the grid
+    scores: Mapping[str, float]
+    is_at_end: bool
 
 
 class Choices:
-    """The outcome of `[tune]`, computed from the results of `Study.tuning`.
+    """The outcome of `[tune]`: one chosen label on the tuned axis for each method.
 
-    The labels of the `worst` and `mean` axes share one choice; the other `axes` identify a method.
+    Attributes:
+        grid: The results of `Study.tuning`, from which the labels are chosen.
+        axis: The tuned axis.
+        mean: The axes over whose labels the score is averaged.
+        worst: The axes over whose labels the worst score counts.
+        axes: The remaining axes. Each combination of their labels is a method.
+        cells: The table that defines the score of a run.
+        methods: Maps the labels of each method to its choice.
     """
 
     def __init__(self, grid: StudyResults) -> None:
@@ -54,18 +69,19 @@ class Choices:
         if tune.by is not None:
             grid.check_value("[tune] by", tune.by)
             table = TableOptions(tune.by)
-        elif table.target == "common":  # the worst label would determine the target
+        # A common target would be set by the worst label of the grid, so compare final values.
+        elif table.target == "common":
             table = replace(table, target=None)
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
 
         experiments = {variant.labels[tune.axis]: variant.tables for variant in study.variants()}
-        ends = _ends(experiments)
+        ends = _labels_at_grid_ends(experiments)
         self.methods = {
             method: self._choose(scores, ends) for method, scores in self._scores().items()
         }
 
     def labels(self) -> dict[Labels, str]:
-        """The chosen label on the tuned axis, by the labels on all other axes."""
+        """Map the labels on all other axes to the chosen label on the tuned axis."""
         others = [axis for axis in self.grid.study.axes if axis != self.axis]
         chosen = {}
         for variant in self.grid.runs:
@@ -79,7 +95,10 @@ class Choices:
         return tuple(labels[axis] for axis in axes)
 
     def _scores(self) -> dict[Labels, dict[str, list[float]]]:
-        """The mean objective for each label of the `worst` axes, by method and tuned label."""
+        """Return the scores, indexed as `scores[method][tuned_label]`.
+
+        Each list has one mean score for each combination of labels on the `worst` axes.
+        """
         objective = self.cells.values[0]
         position = list(self.grid.study.axes).index(self.axis)
 
@@ -98,8 +117,11 @@ class Choices:
         return scores
 
     def _choose(self, scores: Mapping[str, list[float]], ends: set[str]) -> Choice:
+        """Choose the label with the best worst case. `ends` are the labels at the grid's edges."""
         sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
-        costs = {}  # by label, with the worst case first
+        # A cost is a score with its sign set so that lower is better. Each label's costs are sorted
+        # with the worst case first.
+        costs = {}
         for label, cases in scores.items():
             case_costs = [sign * score if math.isfinite(score) else math.inf for score in cases]
             costs[label] = sorted(case_costs, reverse=True)
@@ -125,9 +147,10 @@ def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
     return "attack" in changed_keys or switches_off
 
 
-def _ends(experiments: Mapping[str, Tables]) -> set[str]:
+def _labels_at_grid_ends(experiments: Mapping[str, Tables]) -> set[str]:
     """The labels with the smallest or largest value of any number that the axis varies."""
-    numbers: dict[str, dict[str, float]] = {}  # by key and label
+    # The numeric settings, indexed as `numbers[key][label]`.
+    numbers: dict[str, dict[str, float]] = {}
     for label, tables in experiments.items():
         for key, number in leaves(tables):
             if type(number) in (int, float):  # isinstance would accept booleans

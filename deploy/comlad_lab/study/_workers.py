@@ -38,15 +38,26 @@ from comlad_server.result_files import versions
 
 @dataclass(frozen=True, slots=True)
 class RunJob:
-    """One run of a study, identified by its `result_key`."""
+    """Everything that a worker needs to compute one run of a study.
+
+    Attributes:
+        key: The run's `result_key`, under which its result is cached.
+        name: The labels and the seed of the run, for messages.
+        tables: The experiment of the run.
+        directory: The directory to which paths in `tables` are relative.
+        engine: "inprocess" or "processes".
+        data: The devices' local data, if any.
+        out: The directory in which a networked run keeps its files; None discards them.
+        report: Whether honest devices report metrics on held-out local data.
+    """
 
     key: str
     name: str
     tables: Mapping[str, Any]
-    directory: Path  # the base of relative paths in `tables`
+    directory: Path
     engine: str
-    data: str | None = None  # the source of the devices' local data
-    out: Path | None = None  # where a networked run keeps its files, if at all
+    data: str | None = None
+    out: Path | None = None
     report: bool = False
 
     def prepare(self) -> Prepared:
@@ -60,13 +71,14 @@ class RunJob:
         prepared.check_weights()
         network = prepared.experiment.network
         if network is not None:
-            network.links(prepared.experiment.devices.count)  # reads the traces
+            network.links(prepared.experiment.devices.count)  # raises for an invalid trace
         return prepared
 
 
+# A function that hands a job to a worker.
 Submit = Callable[[RunJob], "Future[RunResult]"]
 
-_MAIN_LOCK = Lock()
+_MAIN_MODULE_LOCK = Lock()
 
 
 def compute(job: RunJob) -> RunResult:
@@ -103,7 +115,10 @@ def _compute(job: RunJob) -> RunResult:
 
 
 def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
-    """`RunResult.bits`: per model parameter, even if the coding makes the vectors longer."""
+    """Return the payload bits sent per round, device and parameter, and their lower bound.
+
+    Both are divided by the number of model parameters, even if the coding makes the vectors longer.
+    """
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
 
@@ -118,7 +133,8 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
 
 
 def _run_in_process(prepared: Prepared, simulator: Simulator | None) -> RunResult:
-    # A worker that is terminated must stop its scripts first.
+    # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
+    # exception.
     signals = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
     # The number of BLAS threads affects rounding.
     with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
@@ -165,15 +181,16 @@ def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, R
 
 @contextmanager
 def worker_processes(count: int) -> Iterator[Submit]:
-    """Local worker processes, each pinned to its share of the cores.
+    """Start `count` local worker processes, and yield a function that submits a job to them.
 
-    Each process has its own pool, because all jobs of a pool fail if one of its processes dies.
+    Each process is pinned to its share of the cores. It has its own pool, because all jobs of a
+    pool fail if one of its processes dies. A job whose process dies is tried once more.
     The processes are terminated immediately if the block raises.
     """
     cores = usable_cores()
     is_terminated = Event()
     core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
-    foreign = set(multiprocessing.active_children())  # started by the calling program
+    unrelated_processes = set(multiprocessing.active_children())  # started by the calling program
     per_thread = local()  # each thread drives one process
 
     def new_pool() -> None:
@@ -190,7 +207,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
     def compute_in_process(job: RunJob) -> RunResult:
         for _attempt in range(2):
             try:
-                with _main_hidden():  # the first job of a pool starts its process
+                with _hiding_main_module():  # the first job of a pool starts its process
                     future: Future[RunResult] = per_thread.pool.submit(compute, job)
                 return future.result()
             except BrokenProcessPool:
@@ -199,9 +216,11 @@ def worker_processes(count: int) -> Iterator[Submit]:
                 new_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
-    with watchdog() as marker, ExitStack() as pools:
-        os.environ.update(marker)  # `multiprocessing` has no option for a worker's environment
-        for name in marker:
+    with watchdog() as watchdog_variables, ExitStack() as pools:
+        os.environ.update(
+            watchdog_variables
+        )  # `multiprocessing` has no option for a worker's environment
+        for name in watchdog_variables:
             pools.callback(os.environ.pop, name)
 
         threads = ThreadPoolExecutor(count, initializer=new_pool)
@@ -209,7 +228,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
             yield lambda job: threads.submit(compute_in_process, job)
         except BaseException:
             is_terminated.set()
-            for process in set(multiprocessing.active_children()) - foreign:
+            for process in set(multiprocessing.active_children()) - unrelated_processes:
                 process.terminate()
             raise
         finally:
@@ -224,9 +243,9 @@ def _core_share(cores: Sequence[int], worker: int, workers: int) -> Sequence[int
 
 
 @contextmanager
-def _main_hidden() -> Iterator[None]:
+def _hiding_main_module() -> Iterator[None]:
     """Stop spawned processes from rerunning the main script, which may lack a `__main__` guard."""
-    with _MAIN_LOCK:
+    with _MAIN_MODULE_LOCK:
         main = sys.modules["__main__"]
         sys.modules["__main__"] = ModuleType("__main__")
         try:
@@ -242,10 +261,11 @@ def _set_up_worker(cores: Sequence[int]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     skip_collection_at_exit()
     keep_freed_memory()
-    Thread(target=_end_with, args=(multiprocessing.parent_process(),), daemon=True).start()
+    Thread(target=_exit_with_parent, args=(multiprocessing.parent_process(),), daemon=True).start()
 
 
-def _end_with(parent: multiprocessing.Process) -> None:
+def _exit_with_parent(parent: multiprocessing.Process) -> None:
+    """Wait until the parent process exits, then terminate this process."""
     parent.join()
     while True:  # the first signal may only stop the server and devices of the current run
         os.kill(os.getpid(), signal.SIGTERM)
@@ -254,7 +274,13 @@ def _end_with(parent: multiprocessing.Process) -> None:
 
 @contextmanager
 def dask_cluster(address: str) -> Iterator[Submit]:
-    """The workers of a Dask cluster, which must have comlad installed."""
+    """Connect to a Dask cluster, and yield a function that submits a job to it.
+
+    The workers of the cluster must have comlad installed.
+
+    Raises:
+        ConfigError: The address is not "dask://HOST:PORT", or the scheduler is unreachable.
+    """
     scheme, _, scheduler = address.partition("://")
     if scheme != "dask" or ":" not in scheduler:
         raise invalid("--on", address, "must have the form dask://HOST:PORT")
@@ -278,5 +304,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
 def _compute_in_thread(job: RunJob) -> RunResult:
     """The entry point on a Dask worker, which runs several jobs in threads."""
     keep_freed_memory()
-    threadpool_limits(1)  # permanently, or `compute` would lift the limit for the other threads
+    # Set the limit permanently. Otherwise, a job that finishes would restore the original thread
+    # count while the jobs in other threads are still running.
+    threadpool_limits(1)
     return compute(job)

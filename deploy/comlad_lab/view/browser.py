@@ -32,7 +32,8 @@ def local_dashboard() -> Dashboard:
 
 
 def open_browser(url: str) -> None:
-    """Open a URL, unless only text browsers are available; they would take over the terminal."""
+    """Open a URL in a graphical browser, if any. A text browser would take over the terminal."""
+    # Without one of these variables, Linux has no graphical browser to open.
     names = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
     if sys.platform == "darwin" or any(os.environ.get(name) for name in names):
         Thread(target=_open, args=(url,), daemon=True).start()

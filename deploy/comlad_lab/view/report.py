@@ -30,11 +30,12 @@ from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_roun
 from comlad_server.dashboard import write_dashboard
 
 _POLL_S = 0.2
-_MAX_DEVICES = 100
-_SECRET = "not possible: the privacy noise is secret"
-# The reasons kept in report.json and report.txt. An attacker can cause any number of them.
+_MAX_DEVICE_ROWS = 100
+_SECRET_NOISE_MESSAGE = "not possible: the privacy noise is secret"
+# An attacker can cause any number of distinct reasons for rejected replies, so their number is
+# limited in report.json.
 _MAX_REASONS = 50
-_PRINTED_REASONS = 12
+_MAX_PRINTED_REASONS = 12  # the limit in report.txt
 
 Reason = dict[str, Any]  # an entry of "reasons" in report.json
 
@@ -67,13 +68,13 @@ def report(
     replayed = None
     replay_text = None
     if replay and is_secret:
-        replay_text = _SECRET
+        replay_text = _SECRET_NOISE_MESSAGE
     elif replay:
         replayed = replay_run(run, data)
         replay_text = str(replayed)
 
     with reading(directory / "summary.json"):
-        text = _text(summary, status, reasons, replay_text)
+        text = _format_report(summary, status, reasons, replay_text)
     write_file(out / "report.txt", text)
     dashboard = write_dashboard(directory, out=out)
 
@@ -81,7 +82,9 @@ def report(
     contents["by_device"] = status.to_json()["devices"]
     contents["reasons"] = reasons
     if replay:
-        contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": _SECRET}
+        contents["replay"] = (
+            asdict(replayed) if replayed else {"equal": None, "reason": _SECRET_NOISE_MESSAGE}
+        )
     contents["dashboard"] = str(dashboard)
     encoded = json.dumps(contents, indent=2)
     write_file(out / "report.json", encoded + "\n")
@@ -103,7 +106,10 @@ def _wait_for_run(directory: Path, seconds: float) -> RunReader:
 
 
 def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
-    """Count the rejected and stray replies by device and reason, the most frequent first."""
+    """Count rejected and stray (late or duplicate) replies by device and reason.
+
+    The most frequent reasons come first.
+    """
     rounds: dict[tuple[int, str, str], list[int]] = defaultdict(list)
     for record in records:
         for device, reason in record.participation.rejected.items():
@@ -126,7 +132,7 @@ def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
     return entries
 
 
-def _text(
+def _format_report(
     summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[Reason], replay: str | None
 ) -> str:
     stream = StringIO()
@@ -144,14 +150,14 @@ def _text(
 
     print(f"\nfaults: {describe_faults(summary['faults'])}", file=stream)
     if reasons:
-        _reasons_table(reasons[:_PRINTED_REASONS]).print(console)
+        _reasons_table(reasons[:_MAX_PRINTED_REASONS]).print(console)
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
 def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
-    """The lines of all tables that have one row per device, each after an empty line."""
+    """Return the lines of all per-device tables. An empty line precedes each table."""
     byzantine = summary.get("configured_byzantine", ())
-    table = partial(device_table, status, limit=_MAX_DEVICES, marked=byzantine)
+    table = partial(device_table, status, limit=_MAX_DEVICE_ROWS, marked=byzantine)
 
     lines = ["", *table(["replies", "layers"])]
     if any(line.startswith("shared") for line in lines):

@@ -22,14 +22,15 @@ from comlad_server.side_process import SideProcess, run_side_process
 logger = logging.getLogger(__name__)
 
 # How long a tracker may take to store the last rounds.
-_PATIENCE_S = 30.0
+_FLUSH_TIMEOUT_S = 30.0
 _POLL_S = 0.5
-# Marks our event files, so that logging a run again replaces only those.
-_SUFFIX = ".comlad"
+# This suffix marks comlad's TensorBoard files, so that logging a run again replaces only those.
+_EVENT_FILE_SUFFIX = ".comlad"
 
 # Waits up to the given number of seconds; returns True if the run is over.
 WaitForEnd = Callable[[float], bool]
-# Where the run can be viewed, and a function that logs the values after a number of rounds.
+# An open tracker is a pair: the location at which the run can be viewed, and a logging function.
+# The function takes the number of completed rounds and the metrics.
 Tracker = tuple[str, Callable[[int, dict[str, float]], object]]
 Kind = Literal["tensorboard", "mlflow", "wandb"]
 
@@ -45,7 +46,16 @@ class TrackedRun:
 
 
 def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None:
-    """Log runs, or every run of a study; with `follow`, until the run can no longer be resumed."""
+    """Log runs, or all runs of studies, to an experiment tracker.
+
+    Args:
+        directories: The output directories of runs or studies.
+        kind: The tracker.
+        follow: Whether to keep logging new rounds until the run has ended and cannot be resumed.
+
+    Raises:
+        ConfigError: The tracker is not installed, or a directory has neither a run nor a study.
+    """
     check_installed(kind, "--to")
     for directory in directories:
         if not any((directory / name).exists() for name in ("rounds.jsonl", "results.json")):
@@ -66,7 +76,7 @@ def _track_study(file: Path, kind: Kind) -> None:
         study = json.loads(file.read_text("utf-8"))
         runs = [_read_study_run(study["name"], run, file) for run in study["runs"]]
     for run, evaluations in runs:
-        _write(kind, run, evaluations)
+        _log_to_tracker(kind, run, evaluations)
 
 
 @contextmanager
@@ -93,7 +103,7 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
         yield start
     finally:
         if process is not None:
-            output = process.end(_PATIENCE_S)
+            output = process.end(_FLUSH_TIMEOUT_S)
             if not hidden:
                 print(output, end="")
 
@@ -109,19 +119,26 @@ def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
         started=file.stat().st_mtime,
     )
     next(RunReader(directory).read(), None)  # fail before creating an empty run in the tracker
-    _write(kind, run, _follow(RunReader(directory), wait_for_end))
+    _log_to_tracker(kind, run, _follow(RunReader(directory), wait_for_end))
 
 
-def _write(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -> None:
+def _log_to_tracker(kind: Kind, run: TrackedRun, rounds: Iterable[Mapping[str, float]]) -> None:
     with open_tracker(kind, run) as (location, log):
         print(f"{kind}: logging {run.name} to {location}", flush=True)
         for values in rounds:
-            metrics = {_grouped(name): value for name, value in values.items() if name != "rounds"}
+            metrics = {
+                _with_group_prefix(name): value
+                for name, value in values.items()
+                if name != "rounds"
+            }
             log(int(values["rounds"]), metrics)
 
 
-def _grouped(name: str) -> str:
-    """Trackers group metrics by prefix. TensorBoard expands the first two: accuracy and loss."""
+def _with_group_prefix(name: str) -> str:
+    """Prefix a traffic or reply metric with the group under which trackers show it.
+
+    TensorBoard expands only the first two groups. With these prefixes, those are accuracy and loss.
+    """
     if name.endswith("_bytes"):
         return f"traffic/{name}"
     return f"replies/{name}" if name in REPLY_KINDS else name
@@ -129,27 +146,30 @@ def _grouped(name: str) -> str:
 
 def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, float]]:
     """Yield the metrics of each round once, even if a resumed run repeats some rounds."""
-    closed = 0
+    logged_rounds = 0
     seconds = 0.0
     is_over = False
     while not is_over:
         is_over = wait_for_end(_POLL_S)  # check before reading, so that no final round is missed
         for record in run.read():
-            if record.round < closed:
+            if record.round < logged_rounds:
                 continue
             if record.sites:  # these metrics describe the model before the round
-                yield {"rounds": closed, "seconds": seconds, **site_metrics(record.sites)}
-            closed = record.round + 1
+                yield {"rounds": logged_rounds, "seconds": seconds, **site_metrics(record.sites)}
+            logged_rounds = record.round + 1
             seconds = run.totals.seconds
             yield run.totals.row(record)
 
-    final = run.totals.sites
-    if final and final["rounds"] == closed:
-        yield {"rounds": closed, "seconds": seconds, **site_metrics(final["metrics"])}
+    final_sites = run.totals.sites
+    if final_sites and final_sites["rounds"] == logged_rounds:
+        yield {"rounds": logged_rounds, "seconds": seconds, **site_metrics(final_sites["metrics"])}
 
 
 def _wait_for(directory: Path) -> WaitForEnd:
-    """Wait for a run to end. A stopped run that has a checkpoint may still be resumed."""
+    """Return a function that waits for the run in a directory to end.
+
+    A stopped run does not count as ended if it has a checkpoint, because it may still be resumed.
+    """
     from comlad_server.checkpoint_files import checkpoint_path  # keeps the side process small
 
     is_stopped = False
@@ -175,7 +195,10 @@ def _wait_for(directory: Path) -> WaitForEnd:
 def _read_study_run(
     study: str, run: Mapping[str, Any], file: Path
 ) -> tuple[TrackedRun, list[dict[str, float]]]:
-    """A run of a study, with its values at each evaluation named as in `Totals.row`."""
+    """Convert a run in results.json to its description and one row per evaluation.
+
+    The rows use the same names as `Totals.row`.
+    """
     name = ", ".join([*run["labels"].values(), f"seed {run['seed']}"])
     parameters = {"study": study, **run["labels"], "seed": run["seed"]}
     directory = file.parent / "tensorboard" / name.replace("/", "|")
@@ -239,11 +262,14 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
         # One event for all values is several times faster than one add_scalar call per value.
         writer.file_writer.add_summary(Summary(value=scalars), rounds, timestamp)
 
-    for earlier in run.directory.glob(f"events.out.tfevents.*{_SUFFIX}"):
+    for earlier in run.directory.glob(f"events.out.tfevents.*{_EVENT_FILE_SUFFIX}"):
         earlier.unlink()
-    with SummaryWriter(str(run.directory), flush_secs=5, filename_suffix=_SUFFIX) as writer:
-        # add_hparams would start a second run. Omitting the first summary makes TensorBoard collect
-        # parameter and metric names from all runs, which may differ.
+    with SummaryWriter(
+        str(run.directory), flush_secs=5, filename_suffix=_EVENT_FILE_SUFFIX
+    ) as writer:
+        # Write the hyperparameters directly, because add_hparams would start a second run. The
+        # first summary is skipped: it fixes the parameter and metric names, which may differ
+        # between runs. Without it, TensorBoard collects the names from all runs.
         for summary in hparams(run.parameters, {})[1:]:
             writer.file_writer.add_summary(summary)
         yield str(run.directory), log

@@ -37,9 +37,10 @@ _SERVICE = pb.DESCRIPTOR.services_by_name["WatchService"]
 _METHOD = f"/{_SERVICE.full_name}/Watch"
 # STOPPED is not final: another server may resume the run.
 _FINAL_STATES = (RunState.FINISHED, RunState.FAILED)
-# The time limits of --once: for an answer to begin, and for a large status to arrive.
+# With --once, the server's answer must begin within the first limit, and the complete status must
+# arrive within the second.
 _ONCE_TIMEOUT_S = 5.0
-_ONCE_STATUS_S = 120.0
+_ONCE_STATUS_TIMEOUT_S = 120.0
 _LINE_INTERVAL_S = 2.0
 
 _STATE_COLORS = {"waiting": "yellow", "training": "green", "stopped": "yellow", "failed": "red"}
@@ -50,10 +51,10 @@ _FAULT_NAMES = {
     "repeated": "extended rounds",
 }
 # The column groups of the device table.
-_COUNTS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
-_DETAILS: Final = ("reported", "claimed", "measured", "reason")
+_COUNT_COLUMNS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
+_DETAIL_COLUMNS: Final = ("reported", "claimed", "measured", "reason")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
-_OTHER_LINES = 7
+_RESERVED_LINES = 7
 _HEADING_LINES = 2
 _MAX_CAUGHT_LINES = 4
 
@@ -66,7 +67,18 @@ class WatchError(ComladError):
 
 
 def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json: bool) -> None:
-    """Show the status of a run until it ends; waits for a server that has not started yet."""
+    """Show the status of a run until it ends. If the server has not started yet, wait for it.
+
+    Args:
+        server: The server's address as HOST:PORT.
+        keys: The directory with the watcher's key and certificate, if any.
+        insecure: Whether to allow a connection to a remote server without TLS.
+        once: Whether to show a single status and return.
+        as_json: Whether to print each status as a line of JSON.
+
+    Raises:
+        WatchError: The server is unreachable or rejects the watcher, or the run failed.
+    """
     check_address("the server address", server)
     keys = key_directory(server, keys, WATCHER, insecure=insecure)
 
@@ -81,7 +93,7 @@ def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json
 async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> RunStatus:
     """Show each status until the run ends, and return the last one; reconnects if necessary."""
     timeout_s = _ONCE_TIMEOUT_S if once else None
-    status_s = _ONCE_STATUS_S if once else None
+    status_timeout_s = _ONCE_STATUS_TIMEOUT_S if once else None
     connector = Connector(server, keys, timeout_s)
     while True:
         reason = "the server ended the call"
@@ -90,7 +102,7 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
                 call = channel.unary_stream(
                     _METHOD, pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
                 )
-                responses = call(pb.WatchRequest(), timeout=status_s)
+                responses = call(pb.WatchRequest(), timeout=status_timeout_s)
                 await asyncio.wait_for(responses.initial_metadata(), timeout_s)
                 async for response in responses:
                     connector.admitted()
@@ -124,7 +136,11 @@ def _read_status(response: pb.WatchResponse) -> RunStatus:
 
 
 def line_printer(as_json: bool) -> Show:
-    """Print every status as JSON, or a line every two seconds and when the run's state changes."""
+    """Return a callback that prints statuses as lines.
+
+    With `as_json`, it prints every status. Otherwise it prints a status if the run's state has
+    changed, or if the last line is at least two seconds old.
+    """
     due = 0.0
     state = None
 
@@ -147,7 +163,7 @@ def status_line(status: RunStatus) -> str:
     down = readable_bytes(status.bytes["down"][layer])
     parts = [
         f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}",
-        *_metrics(status),
+        *_metric_texts(status),
         f"up {up}, down {down} ({layer})",
         _devices_text(status),
         *_straggler_texts(status),
@@ -183,7 +199,7 @@ def _straggler_texts(status: RunStatus) -> Iterator[str]:
 
 
 def _faults_text(status: RunStatus) -> str:
-    """The device with the most faults among those not caught by an audit; empty if none."""
+    """Name the device with the most faults that no audit has caught, or return ""."""
     faulty = [device for device in status.devices if device.reason and not device.caught]
     if not faulty:
         return ""
@@ -236,7 +252,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(_time_left(status)),
     )
 
-    lines = [Text("   ".join(_metrics(status)))]
+    lines = [Text("   ".join(_metric_texts(status)))]
     for warning in (_expiring_text(status), status.reason):
         if warning:
             lines.append(Text(warning, style="yellow"))
@@ -253,8 +269,8 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
             counts.append(f"{name}: {status.faults[kind]}")
     lines.append(Text("; ".join(counts)))
 
-    limit = max(height - _OTHER_LINES - len(lines), 1)
-    table = device_table(status, _COUNTS + _DETAILS, limit=limit, width=width)
+    limit = max(height - _RESERVED_LINES - len(lines), 1)
+    table = device_table(status, _COUNT_COLUMNS + _DETAIL_COLUMNS, limit=limit, width=width)
     headings = Text("\n".join(table[:_HEADING_LINES]), style="dim")
     rows = Text("\n".join(table[_HEADING_LINES:]))
     for connection, color in _CONNECTION_COLORS.items():
@@ -269,7 +285,7 @@ def _time_left(status: RunStatus) -> str:
     return f"{seconds:.0f} s left" if seconds < 100 else f"{seconds / 60:.0f} min left"
 
 
-def _metrics(status: RunStatus) -> list[str]:
+def _metric_texts(status: RunStatus) -> list[str]:
     texts = [printable(text) for text in describe_metrics(status.metrics)]
     if status.rounds_per_second is not None:
         texts.append(f"{status.rounds_per_second:.1f} rounds/s")
@@ -297,6 +313,6 @@ def _devices_text(status: RunStatus) -> str:
 def _expiring_text(status: RunStatus) -> str:
     """The certificates that expire soon, earliest first; empty if there are none."""
     soon = time.time() + EXPIRY_WARNING_S
-    ends = sorted((end, name) for name, end in status.certificates.items() if end < soon)
-    dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in ends]
+    expiring = sorted((end, name) for name, end in status.certificates.items() if end < soon)
+    dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in expiring]
     return f"certificates expire: {listed(dates, most=3)}" if dates else ""

@@ -135,7 +135,7 @@ def test_does_not_wait_long_for_a_tracker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     mlflow.write_text("import time; time.sleep(100)")
-    monkeypatch.setattr("comlad_lab.view.track._PATIENCE_S", 0.5)
+    monkeypatch.setattr("comlad_lab.view.track._FLUSH_TIMEOUT_S", 0.5)
 
     run("--track", "mlflow")
 

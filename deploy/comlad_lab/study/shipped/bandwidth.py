@@ -45,13 +45,19 @@ def bandwidth_study(
 
     Args:
         files: Experiment files that replace the built-in methods.
-        links: Each is a profile, comma-separated keys of [network], or a TOML file with that table.
+        links: The links to compare. Each is a profile name, a comma-separated list of [network]
+            settings, or a TOML file with a [network] table.
         uplink: Comma-separated rates, each of which adds a link.
         downlink: The downlink rate of those links; without `uplink`, it adds one link.
-        loopback: Compare only bytes, without emulated links.
+        loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
             best value that all of them reach.
+        rounds: The number of rounds per method (default: as in the experiments).
+        seed: The seed of all methods (default: as in the experiments).
+
+    Raises:
+        ConfigError: The options conflict, or the experiments differ in their seed or network.
     """
     links = [*links, *_links_of_rates(uplink, downlink)]
     require(len(set(links)) == len(links), "--link", links, "must not repeat a link")
@@ -67,7 +73,7 @@ def bandwidth_study(
 
     axes = dict(study.axes)
     if files:
-        methods, common_seed = _methods(files, changes)
+        methods, common_seed = _read_methods(files, changes)
         axes["method"] = methods
         study = replace(
             study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
@@ -80,7 +86,7 @@ def bandwidth_study(
                 raise ConfigError(message, key="network", code="mismatch")
             axes["link"] = {"[network]": {"network": networks[0]}}
     if links:
-        axes["link"] = {link: {"network": _network(link)} for link in links}
+        axes["link"] = {link: {"network": _network_table(link)} for link in links}
 
     tables = study.tables
     if (files or has_goal) and not loopback:
@@ -111,7 +117,7 @@ def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float
     return None, None
 
 
-def _network(link: str) -> dict[str, Any]:
+def _network_table(link: str) -> dict[str, Any]:
     """The [network] table for a value of --link."""
     with error_context("--link"):
         if link.endswith(".toml"):
@@ -128,8 +134,8 @@ def _network(link: str) -> dict[str, Any]:
         return Network.from_table(table or {}, directory).to_table()
 
 
-def _methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
-    """The experiments in the files by name, and their common seed."""
+def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
+    """Read the experiment files. Return a map from labels to experiments, and their common seed."""
     methods: dict[str, dict[str, Any]] = {}
     seeds = {}
     for path in files:

@@ -1,4 +1,10 @@
-"""The claims of the Byz-DM21 paper, and our own, for the dm21*.toml studies."""
+"""The claims of the Byz-DM21 paper, and our own, for the dm21*.toml studies.
+
+The paper is by Li, Liu and Yi (arXiv 2603.15144). As in the paper, F is the loss, T the number of
+rounds, η the momentum parameter, and b the batch size. "VR" stands for variance reduction.
+
+The first line of a public measure's docstring appears in the captions of the report.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -15,27 +21,32 @@ _DM21 = "Byz-DM21"
 _VR = "Byz-VR-DM21"
 _SGDM = "Byz-EF21-SGDM"
 _NAIVE = "naive SGD"
+# Sign flipping, label flipping, inner product manipulation, and "a little is enough".
 _ATTACKS = ("SF", "LF", "IPM", "ALIE")
-_MAIN = ("SF", "ALIE")  # the attacks of the claims that do not cover all four
-_WITHIN = 0.1  # a run has converged if ‖∇F‖² falls to this fraction of its initial value
+# Some claims are checked under only these two attacks.
+_MAIN_ATTACKS = ("SF", "ALIE")
+# A run has converged if ‖∇F‖² falls to this fraction of its initial value.
+_CONVERGED_FRACTION = 0.1
 
-_ROUNDS = (200, 400, 800, 1600)
-# The exponents in the paper's abstract.
-_EXPONENTS = {_DM21: -4.0, _VR: -3.0}
-_TOLERANCE = 0.5
-_WHY_NOT = (
+# The values of T to which the convergence rate is fitted.
+_ROUND_COUNTS = (200, 400, 800, 1600)
+# The paper's abstract states that each method reaches ‖∇F‖ ≤ ε in O(ε^exponent) rounds.
+_RATE_EXPONENTS = {_DM21: -4.0, _VR: -3.0}
+_EXPONENT_TOLERANCE = 0.5
+_RATE_REASON = (
     "The theory bounds the worst case, up to constants. Over the factor of 8 in T, the two rates "
     "differ by a factor of only 1.2 in ε, and the mean includes the first rounds, far from the "
     "optimum."
 )
 
 # Linear convergence: the minimum R² of the fitted line, and the relative loss to reach.
-_STRAIGHT = 0.95
-_FALL = 1e-3
+_MIN_R2 = 0.95
+_TARGET_RELATIVE_LOSS = 1e-3
 
 _MOMENTA = (0.1, 0.03, 0.01)
-_FLOOR = "η = 0.03"
-_NOISE_TOO = (
+# The label of the momentum at which the final errors of the methods are compared.
+_ERROR_FLOOR_MOMENTUM = "η = 0.03"
+_NOISE_REASON = (
     "Measured: at this η noise contributes about as much as heterogeneity, and variance reduction "
     "does not lower it; with a smaller η the runs have not converged after T rounds."
 )
@@ -73,9 +84,13 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     for name in (_DM21, _VR):
         yield Claim(
             f"{name} converges to a neighborhood under every attack (criterion: the final ‖∇F‖² "
-            f"is less than {_WITHIN:g} times the initial one)",
+            f"is less than {_CONVERGED_FRACTION:g} times the initial one)",
             *(
-                Comparison(f"final / initial ‖∇F‖² under {attack}", relative[attack, name], _WITHIN)
+                Comparison(
+                    f"final / initial ‖∇F‖² under {attack}",
+                    relative[attack, name],
+                    _CONVERGED_FRACTION,
+                )
                 for attack in _ATTACKS
             ),
         )
@@ -83,12 +98,12 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     worst = np.min([1 / relative[attack, _NAIVE] for attack in _ATTACKS], axis=0)
     yield Claim(
         f"{_NAIVE} fails to converge under some attack (criterion: under the worst one, the final "
-        f"‖∇F‖² is more than {_WITHIN:g} times the initial one)",
-        Comparison("initial / final ‖∇F‖² under the worst attack", worst, 1 / _WITHIN),
+        f"‖∇F‖² is more than {_CONVERGED_FRACTION:g} times the initial one)",
+        Comparison("initial / final ‖∇F‖² under the worst attack", worst, 1 / _CONVERGED_FRACTION),
     )
 
     early = "loss between T/10 and 3T/10"
-    for attack in _MAIN:
+    for attack in _MAIN_ATTACKS:
         yield Claim(
             f"The loss of {_NAIVE} grows over time under {attack} on heterogeneous data, even with "
             "its best step size (criterion: it is higher in the last fifth of the rounds than "
@@ -100,32 +115,32 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         "most 10 % higher, under SF and ALIE)",
         *(
             Comparison(f"final loss of {name} / {early}, {attack}", growth[attack, name], 1.1)
-            for name, attack in product((_DM21, _VR, _SGDM), _MAIN)
+            for name, attack in product((_DM21, _VR, _SGDM), _MAIN_ATTACKS)
         ),
     )
     yield Claim(
         f"{_DM21} converges to a smaller neighborhood than {_SGDM} (criterion: smaller final "
         "‖∇F‖², geometric mean over the attacks)",
-        _compared(results, _DM21, _SGDM),
+        _compare_methods(results, _DM21, _SGDM),
     )
     yield Claim(
         f"Ours: {_DM21} converges to a smaller neighborhood with top-k than with Rand-k "
         "(criterion: smaller final ‖∇F‖², geometric mean over the attacks)",
-        _compared(results, _DM21, f"{_DM21}, Rand-k"),
+        _compare_methods(results, _DM21, f"{_DM21}, Rand-k"),
     )
 
 
-def _compared(results: StudyResults, one: str, other: str) -> Comparison:
+def _compare_methods(results: StudyResults, method: str, baseline: str) -> Comparison:
     """The ratio of two methods' final ‖∇F‖², as a geometric mean over the attacks."""
     logarithms = results.each(log_final_gradient)
     log_ratios = {
-        attack: logarithms[attack, one] - logarithms[attack, other] for attack in _ATTACKS
+        attack: logarithms[attack, method] - logarithms[attack, baseline] for attack in _ATTACKS
     }
     by_attack = ", ".join(
         f"{attack} {math.exp(log_ratio.mean()):.2f}" for attack, log_ratio in log_ratios.items()
     )
     geometric_means = np.exp(np.mean(list(log_ratios.values()), axis=0))
-    return Comparison(f"‖∇F‖² of {one} / {other} ({by_attack})", geometric_means)
+    return Comparison(f"‖∇F‖² of {method} / {baseline} ({by_attack})", geometric_means)
 
 
 def batch_claims(results: StudyResults) -> Iterator[Claim]:
@@ -164,7 +179,7 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
         ratio = final[combined, attack, devices] / final[lad, attack, devices]
         return Comparison(f"‖∇F‖² of {combined} / {lad}, {attack}, {devices}", ratio)
 
-    for attack in _MAIN:
+    for attack in _MAIN_ATTACKS:
         yield Claim(
             "LAD paper: methods that use history suffer if the Byzantine devices are redrawn every "
             f"round, {attack} (criterion: the final ‖∇F‖² of Byz-DM21 + LAD is larger than with "
@@ -179,13 +194,16 @@ def redrawn_claims(results: StudyResults) -> Iterator[Claim]:
         "most 25 % larger under either attack)",
         *(
             Comparison(f"‖∇F‖² of {lad}, redrawn / fixed, {attack}", increase(lad, attack), 1.25)
-            for attack in _MAIN
+            for attack in _MAIN_ATTACKS
         ),
     )
     yield Claim(
         "Ours: adding a stateful estimator to LAD beats LAD alone, with fixed and with redrawn "
         f"Byzantine devices (criterion: smaller final ‖∇F‖² of {combined} than of {lad})",
-        *(gain(attack, devices) for attack, devices in product(_MAIN, ("fixed", "redrawn"))),
+        *(
+            gain(attack, devices)
+            for attack, devices in product(_MAIN_ATTACKS, ("fixed", "redrawn"))
+        ),
     )
 
 
@@ -199,15 +217,19 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
     epsilon = results.each(root_mean_gradient)
     for regime in ("λ = 0.1", "λ = 0.00056"):
         reached = {}  # ε by method, of shape (values of T, seeds)
-        for name, exponent in _EXPONENTS.items():
-            labels = [f"{name}, {regime}, T = {rounds}" for rounds in _ROUNDS]
+        for name, exponent in _RATE_EXPONENTS.items():
+            labels = [f"{name}, {regime}, T = {rounds}" for rounds in _ROUND_COUNTS]
             reached[name] = np.array([epsilon[label] for label in labels])
-            slopes = np.array([_power(one_seed, _ROUNDS) for one_seed in reached[name].T])
+            slopes = np.array(
+                [_fit_exponent(one_seed, _ROUND_COUNTS) for one_seed in reached[name].T]
+            )
             what = f"deviation of the fitted slope ({slopes.mean():.2f})"
             yield Claim(
                 f"{name} reaches ε in O(ε^{exponent:g}) rounds, {regime} (criterion: the slope of "
-                f"log T against log ε is off by less than {_TOLERANCE:g})",
-                Comparison(what, np.abs(slopes - exponent), limit=_TOLERANCE, reason=_WHY_NOT),
+                f"log T against log ε is off by less than {_EXPONENT_TOLERANCE:g})",
+                Comparison(
+                    what, np.abs(slopes - exponent), limit=_EXPONENT_TOLERANCE, reason=_RATE_REASON
+                ),
             )
 
         ratios = reached[_VR] / reached[_DM21]
@@ -215,12 +237,16 @@ def rate_claims(results: StudyResults) -> Iterator[Claim]:
         yield Claim(
             f"{_VR} needs fewer rounds than {_DM21} for small ε, {regime} (criterion: smaller ε at "
             "the largest T, with a larger advantage than at T/2)",
-            Comparison(f"ε of {_VR} / {_DM21}, T = {_ROUNDS[-1]}", ratios[-1], reason=_WHY_NOT),
-            Comparison(f"this ratio / the ratio at T = {_ROUNDS[-2]}", trend, reason=_WHY_NOT),
+            Comparison(
+                f"ε of {_VR} / {_DM21}, T = {_ROUND_COUNTS[-1]}", ratios[-1], reason=_RATE_REASON
+            ),
+            Comparison(
+                f"this ratio / the ratio at T = {_ROUND_COUNTS[-2]}", trend, reason=_RATE_REASON
+            ),
         )
 
 
-def _power(x: NDArray[np.float64], y: Sequence[float] | NDArray[np.float64]) -> float:
+def _fit_exponent(x: NDArray[np.float64], y: Sequence[float] | NDArray[np.float64]) -> float:
     """The exponent p of the power law y = c·x^p that fits the points best."""
     return float(linregress(np.log(x), np.log(y)).slope)
 
@@ -232,12 +258,12 @@ def smallest_relative_loss(run: RunResult) -> float:
 
 def rate(run: RunResult) -> float:
     """The per-round factor F(x_{t+1}) / F(x_t) of a line fitted to log F."""
-    return math.exp(_line(run).slope)
+    return math.exp(_fit_line(run).slope)
 
 
 def straightness(run: RunResult) -> float:
     """R² of the line fitted to log F."""
-    return _line(run).r2
+    return _fit_line(run).r2
 
 
 class _LineFit(NamedTuple):
@@ -246,8 +272,11 @@ class _LineFit(NamedTuple):
     slope_ratio: float  # the slope of the second half, divided by that of the first half
 
 
-def _line(run: RunResult) -> _LineFit:
-    """Fit a line to log F(x_t) until F is twice its minimum; NaN if the loss hardly falls."""
+def _fit_line(run: RunResult) -> _LineFit:
+    """Fit a line to log F(x_t), up to the first round in which F is within twice its minimum.
+
+    All fields of the result are NaN if that leaves too few points for a fit.
+    """
     losses = np.array(run.metrics["loss"])
     near_minimum = np.flatnonzero(losses <= 2 * losses.min())
     end = int(near_minimum[0]) + 1
@@ -271,26 +300,28 @@ def _line(run: RunResult) -> _LineFit:
 def linear_claims(results: StudyResults) -> Iterator[Claim]:
     """The claims about linear convergence under the Polyak-Łojasiewicz condition."""
     r2 = results.each(straightness)
-    halves = results.each(lambda run: _line(run).slope_ratio)
-    falls = results.each(smallest_relative_loss)
+    slope_ratios = results.each(lambda run: _fit_line(run).slope_ratio)
+    relative_losses = results.each(smallest_relative_loss)
     for name in (_DM21, _VR):
         yield Claim(
             f"{name} converges linearly at first under the PŁ condition (criterion: log F falls "
-            f"along a line with R² above {_STRAIGHT:g}, the second half is at least half as steep "
-            f"as the first, and F falls below {_FALL:g} times its initial value)",
-            Comparison("1 − R²", 1 - r2[name], 1 - _STRAIGHT),
-            Comparison("1 − slope of the second half / slope of the first", 1 - halves[name], 0.5),
-            Comparison("minimum loss / initial loss", falls[name], _FALL),
+            f"along a line with R² above {_MIN_R2:g}, the second half is at least half as steep "
+            f"as the first, and F falls below {_TARGET_RELATIVE_LOSS:g} times its initial value)",
+            Comparison("1 − R²", 1 - r2[name], 1 - _MIN_R2),
+            Comparison(
+                "1 − slope of the second half / slope of the first", 1 - slope_ratios[name], 0.5
+            ),
+            Comparison("minimum loss / initial loss", relative_losses[name], _TARGET_RELATIVE_LOSS),
         )
 
 
 def variance_claims(results: StudyResults) -> Iterator[Claim]:
     """The claims about the effect of the momentum η and of variance reduction."""
-    error = results.each(lambda run: float(run.values("estimate_error", 0.8).mean()))
+    error = results.each(lambda run: float(run.values("estimate_error", start=0.8).mean()))
     # Both arrays have the shape (momenta, seeds).
     dm21 = np.array([error["IID", _DM21, f"η = {eta:g}"] for eta in _MOMENTA])
     vr = np.array([error["IID", _VR, f"η = {eta:g}"] for eta in _MOMENTA])
-    slopes = np.array([_power(np.array(_MOMENTA), one_seed) for one_seed in vr.T])
+    slopes = np.array([_fit_exponent(np.array(_MOMENTA), one_seed) for one_seed in vr.T])
     yield Claim(
         f"On IID data, the estimation error of {_VR} is proportional to η "
         "(criterion: slope of log error against log η above 0.7)",
@@ -303,15 +334,17 @@ def variance_claims(results: StudyResults) -> Iterator[Claim]:
     )
 
     final = results.each(final_gradient)
-    plain = final["one class per device", _DM21, _FLOOR]
-    reduced = final["one class per device", _VR, _FLOOR]
-    noise_free = final["one class per device", f"{_DM21}, all samples", _FLOOR]
+    plain = final["one class per device", _DM21, _ERROR_FLOOR_MOMENTUM]
+    reduced = final["one class per device", _VR, _ERROR_FLOOR_MOMENTUM]
+    noise_free = final["one class per device", f"{_DM21}, all samples", _ERROR_FLOOR_MOMENTUM]
     yield Claim(
         "Ours: on heterogeneous data the final error is due to heterogeneity, which variance "
-        f"reduction does not lower (criterion: at {_FLOOR} and with one class per device, the "
-        "final ‖∇F‖² is at most a third larger than with all samples, and the methods differ by "
-        "at most a third)",
-        Comparison(f"‖∇F‖² of {_DM21}, b = 1 / all samples", plain / noise_free, 4 / 3, _NOISE_TOO),
+        f"reduction does not lower (criterion: at {_ERROR_FLOOR_MOMENTUM} and with one class per "
+        "device, the final ‖∇F‖² is at most a third larger than with all samples, and the methods "
+        "differ by at most a third)",
+        Comparison(
+            f"‖∇F‖² of {_DM21}, b = 1 / all samples", plain / noise_free, 4 / 3, _NOISE_REASON
+        ),
         Comparison(f"‖∇F‖² of {_VR} / {_DM21}", reduced / plain, 4 / 3),
         Comparison(f"‖∇F‖² of {_DM21} / {_VR}", plain / reduced, 4 / 3),
     )

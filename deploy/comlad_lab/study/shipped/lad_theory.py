@@ -1,5 +1,8 @@
 """The convergence bounds of LAD and Com-LAD (LAD, Section VI), and their plots, Figures 2 and 3.
 
+The paper is by Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv 2603.28780). Numbers in
+parentheses, such as (33), refer to its equations.
+
 As in the paper, (32) and (34) refer to the sum F of the N subset losses, while (35) and (36) refer
 to their mean. Divide (32) or (34) by N² to compare them.
 
@@ -26,12 +29,12 @@ from comlad_lab.tables import Table
 class Bounds:
     """The bounds of Theorem 1 (Com-LAD). For δ = 0, it reduces to Theorem 2 (LAD)."""
 
-    devices: int  # N, also the number of subsets
-    honest: int  # H
+    devices: int  # N, the number of devices and also of data subsets
+    honest: int  # H, the number of honest devices
     load: int  # d, the number of subsets per device
     kappa: float  # κ, the robustness coefficient of the aggregator (Definition 1)
     beta: float = 1.0  # β, the bound on heterogeneity (Assumption 2)
-    delta: float = 0.0  # δ of the compressor (Definition 2); 0 for LAD
+    delta: float = 0.0  # δ, the compressor's variance bound (Definition 2); 0 for LAD
 
     @property
     def constants(self) -> tuple[float, float]:
@@ -58,8 +61,9 @@ class Bounds:
     def error_order(self) -> float:
         """κ1 √κ / √κ2, the order of the error in (33), which Figs. 2 and 3 plot.
 
-        It is twice the numerator of (32) for γ → 0. It lacks the denominator 1/N − √(κ κ2), so it
-        is finite even where the theorem does not apply. It is 0 at d = N without compression.
+        The value is twice the numerator of (32) as the step size γ approaches 0. It lacks the
+        denominator 1/N − √(κ κ2), so it is finite even where the theorem does not apply. Without
+        compression, it is 0 at d = N.
         """
         kappa1, kappa2 = self.constants
         return kappa1 * math.sqrt(self.kappa / kappa2) if kappa2 else 0.0
@@ -67,8 +71,9 @@ class Bounds:
     def simplified_error(self) -> float:
         """The error of LAD for large N, (35): β² √(κ (N − d) N / (d H (N − H))).
 
-        The paper's typesetting leaves open whether the root covers κ or the whole fraction; only
-        the latter gives its threshold for d. It assumes Byzantine devices and no compression.
+        The paper's typesetting leaves open whether the root covers only κ or the whole fraction.
+        Only the whole fraction reproduces the paper's threshold for d. The formula assumes that
+        there is at least one Byzantine device, and no compression.
         """
         n = self.devices
         h = self.honest
@@ -81,14 +86,20 @@ class Bounds:
         return self.beta**2 * self.kappa
 
     def smallest_useful_load(self) -> float:
-        """The d above which (35) is below (36): N² / (κ H (N − H) + N)."""
+        """The load d above which LAD's error (35) is below the baseline's (36).
+
+        It equals N² / (κ H (N − H) + N).
+        """
         n = self.devices
         h = self.honest
         return n**2 / (self.kappa * h * (n - h) + n)
 
 
 def coverage_imbalance(devices: int, honest: int, load: int) -> float:
-    """The imbalance with which H random rows h of the task matrix Ŝ cover the subsets (Lemma 1).
+    """Return how unevenly the honest devices cover the data subsets, on average (Lemma 1).
+
+    Let Ŝ be the N×N task matrix, whose rows mark the d subsets of each task, and let the vector h
+    select H of its rows at random. Then the imbalance is
 
     E‖(1/(dH)) h Ŝ − (1/N) 1‖² = (N−H)(N−d) / (dH(N−1)N).
     """
@@ -98,8 +109,8 @@ def coverage_imbalance(devices: int, honest: int, load: int) -> float:
     return (n - h) * (n - d) / (d * h * (n - 1) * n)
 
 
-_PAPER = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
-_LOADS = range(1, _PAPER.devices + 1)
+_PAPER_SETTING = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
+_LOADS = range(1, _PAPER_SETTING.devices + 1)
 
 
 class Fact(NamedTuple):
@@ -127,10 +138,12 @@ class TheoryFigure:
 
 def fig2() -> TheoryFigure:
     """Figure 2: the error term for δ from 0 to 5."""
-    bounds = [replace(_PAPER, delta=step / 20) for step in range(101)]
+    bounds = [replace(_PAPER_SETTING, delta=step / 20) for step in range(101)]
     errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
-    falls = _falls("The error term falls as δ falls", symbol="δ", errors=errors, quoted=(5, 0.5, 0))
-    largest_delta = brentq(lambda delta: replace(_PAPER, delta=delta).margin, 0, 1)
+    falls = _decrease_fact(
+        "The error term falls as δ falls", symbol="δ", errors=errors, quoted=(5, 0.5, 0)
+    )
+    largest_delta = brentq(lambda delta: replace(_PAPER_SETTING, delta=delta).margin, 0, 1)
     return TheoryFigure(
         key="fig2",
         title="The error term grows with the strength of compression",
@@ -139,7 +152,7 @@ def fig2() -> TheoryFigure:
         variable="delta",
         bounds=bounds,
         shown=[0, 0.5, 1, 2, 3, 4, 5],
-        facts=[falls, _overhead()],
+        facts=[falls, _communication_fact()],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
             f"only for δ below {largest_delta:.3g}. For larger δ there is no guarantee, which does "
@@ -150,12 +163,12 @@ def fig2() -> TheoryFigure:
 
 def fig3() -> TheoryFigure:
     """Figure 3: the error term for d from 1 to N."""
-    bounds = [replace(_PAPER, delta=0.5, load=load) for load in _LOADS]
+    bounds = [replace(_PAPER_SETTING, delta=0.5, load=load) for load in _LOADS]
     errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
-    falls = _falls(
+    falls = _decrease_fact(
         "The error term falls as d grows", symbol="d", errors=errors, quoted=(1, 20, 100)
     )
-    feasible = sum(bound.applies for bound in bounds)
+    feasible_count = sum(bound.applies for bound in bounds)
     return TheoryFigure(
         key="fig3",
         title="The error term falls with redundancy",
@@ -167,9 +180,9 @@ def fig3() -> TheoryFigure:
         facts=[falls, *_facts_without_compression()],
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
-            f"{feasible} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
-            f"{_root(bounds[-1]):.4f} and 1/N = {1 / _PAPER.devices:g}. The other points have no "
-            "guarantee, which does not mean that training fails.",
+            f"{feasible_count} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
+            f"{_sqrt_kappa_kappa2(bounds[-1]):.4f} and 1/N = {1 / _PAPER_SETTING.devices:g}. "
+            "The other points have no guarantee, which does not mean that training fails.",
             "With δ > 0 the error term does not vanish at d = N. Its 1/√d decay is only a "
             "property of the bound: the exact compression error, "
             "δ(‖µ‖² + (N − d)/(d(N − 1)) V), is at least δ‖µ‖² for every d.",
@@ -185,7 +198,7 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
             "kappa1": bound.constants[0],
             "kappa2": bound.constants[1],
             "error": bound.error_order(),
-            "sqrt_kappa_kappa2": _root(bound),
+            "sqrt_kappa_kappa2": _sqrt_kappa_kappa2(bound),
             "theorem_applies": bound.applies,
         }
         for bound in figure.bounds
@@ -193,7 +206,7 @@ def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
 
 
 def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
-    """Write the plot, its numbers and its page; return the results as JSON."""
+    """Write a figure's plot, numbers and report to `out`, and return its claims as JSON."""
     title = f"Figure {figure.key.removeprefix('fig')}: {figure.title}"
     formula = f"Formula {figure.setting}."
     write_file(out / "results.csv", to_csv(rows(figure)))
@@ -245,15 +258,20 @@ def _draw(figure: TheoryFigure) -> StyledFigure:
     return plot
 
 
-def _falls(claim: str, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]) -> Fact:
+def _decrease_fact(
+    claim: str, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]
+) -> Fact:
     """Check that the errors decrease in their given order, and quote them at some points."""
     holds = _decreases(errors.values())
     points = ", ".join(f"{errors[point]:.4g} at {symbol} = {point:g}" for point in quoted)
     return Fact(claim, holds, f"{points}; monotone: {'yes' if holds else 'no'}")
 
 
-def _overhead() -> Fact:
-    """Bits per vector as a function of δ; random sparsification has δ = Q/Q̂ − 1."""
+def _communication_fact() -> Fact:
+    """Check that the bits per vector grow as δ falls.
+
+    Rand-k keeps Q̂ of the Q coordinates of a vector, and has δ = Q/Q̂ − 1.
+    """
     bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 25, 20)}
     points = [f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()]
     return Fact(
@@ -264,14 +282,16 @@ def _overhead() -> Fact:
 
 
 def _facts_without_compression() -> Iterator[Fact]:
-    errors = {load: replace(_PAPER, load=load).simplified_error() for load in _LOADS}
-    helped = [load for load, error in errors.items() if error < _PAPER.baseline_error()]
+    errors = {load: replace(_PAPER_SETTING, load=load).simplified_error() for load in _LOADS}
+    useful_loads = [
+        load for load, error in errors.items() if error < _PAPER_SETTING.baseline_error()
+    ]
     yield Fact(
         "Without compression the error of LAD, (35), is below that of robust aggregation without "
         "redundancy, (36), for d ≥ 3",
-        helped == list(range(3, 101)),
-        f"(35) < (36) from d = {helped[0]}; the formula gives d ≥ "
-        f"{_PAPER.smallest_useful_load():.4g}",
+        useful_loads == list(range(3, 101)),
+        f"(35) < (36) from d = {useful_loads[0]}; the formula gives d ≥ "
+        f"{_PAPER_SETTING.smallest_useful_load():.4g}",
     )
     yield Fact(
         "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
@@ -280,7 +300,7 @@ def _facts_without_compression() -> Iterator[Fact]:
     )
 
 
-def _root(bound: Bounds) -> float:
+def _sqrt_kappa_kappa2(bound: Bounds) -> float:
     """√(κ κ2)."""
     return 1 / bound.devices - bound.margin
 

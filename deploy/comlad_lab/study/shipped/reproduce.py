@@ -12,16 +12,15 @@ from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_
 from comlad_lab.study.shipped.lad_theory import fig2, fig3, write_theory
 from comlad_lab.tables import Table
 
-_THEORY = {"fig2": fig2, "fig3": fig3}
-# The study files of each figure.
-_STUDIES: Mapping[str, Sequence[str]] = {
+_THEORY_FIGURES = {"fig2": fig2, "fig3": fig3}
+_STUDIES_BY_FIGURE: Mapping[str, Sequence[str]] = {
     "fig4": ["fig4"],
     "fig5": ["fig5"],
     "fig6": ["fig6"],
     "dm21": ["dm21", "dm21-batches", "dm21-rates", "dm21-linear", "dm21-variance", "dm21-redrawn"],
 }
-FIGURES = (*_THEORY, *_STUDIES)
-_INDEX = Path(__file__).with_name("reproduction.md.in")
+FIGURES = (*_THEORY_FIGURES, *_STUDIES_BY_FIGURE)
+_INDEX_TEMPLATE = Path(__file__).with_name("reproduction.md.in")
 
 
 def reproduce(
@@ -39,8 +38,13 @@ def reproduce(
 
     Args:
         figures: Names from `FIGURES`, or "all".
-        extras: Run fig6-extended.toml instead of fig6.toml.
-        full: Run dm21-extended.toml instead of dm21.toml.
+        rounds: The number of rounds (default: as in each study).
+        seeds: The number of seeds (default: as in each study).
+        out: The output directory. Each report gets a subdirectory.
+        jobs: The number of parallel runs (default: one per core).
+        extras: Whether to run fig6-extended.toml instead of fig6.toml.
+        full: Whether to run dm21-extended.toml instead of dm21.toml.
+        as_json: Whether to print the results as JSON.
     """
     known = [*FIGURES, "all"]
     for name in figures:
@@ -49,7 +53,8 @@ def reproduce(
     selected = [name for name in FIGURES if name in figures or "all" in figures]
 
     assignments = []
-    if rounds is not None:  # the studies that measure rates set their own rounds
+    # This does not affect the studies that measure convergence rates, whose axes set the rounds.
+    if rounds is not None:
         require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
         assignments = [f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"]
     changes = Changes(assignments, seeds=seeds)
@@ -57,8 +62,8 @@ def reproduce(
 
     results = []
     for name in selected:
-        if name in _THEORY:
-            figure = _THEORY[name]()
+        if name in _THEORY_FIGURES:
+            figure = _THEORY_FIGURES[name]()
             results.append(write_theory(figure, out / name, is_quiet=as_json))
             continue
 
@@ -77,8 +82,8 @@ def reproduce(
 
 def index_page(out: Path) -> str:
     """The page that links to the reports in `out`, including those from earlier calls."""
-    names = list(_THEORY)
-    for figure in _STUDIES:
+    names = list(_THEORY_FIGURES)
+    for figure in _STUDIES_BY_FIGURE:
         files = study_files(figure, is_extended=False) + study_files(figure, is_extended=True)
         names += dict.fromkeys(file.stem for file in files)
 
@@ -94,12 +99,12 @@ def index_page(out: Path) -> str:
         rows.append([paper, f"[{title}]({name}/{name}.md)", summary[1] if summary else "–"])
 
     table = Table(["paper", "report", "claims that hold"], rows, text_columns=2)
-    return _INDEX.read_text("utf-8").format(table=table.to_markdown())
+    return _INDEX_TEMPLATE.read_text("utf-8").format(table=table.to_markdown())
 
 
 def study_files(figure: str, is_extended: bool) -> list[Path]:
-    """The study files of a figure; `is_extended` selects the larger version of the first."""
-    first, *others = _STUDIES[figure]
+    """Return the study files of a figure. With `is_extended`, the first is its larger version."""
+    first, *others = _STUDIES_BY_FIGURE[figure]
     if is_extended:
         first = f"{first}-extended"
     return [study_file(name) for name in (first, *others)]
