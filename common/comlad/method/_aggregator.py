@@ -1,7 +1,10 @@
 """The aggregator stage: collect the devices' vectors in a suitable form, and combine them.
 
-The form depends on the method. A dense matrix always works. Sparse vectors, the columns of a shared
-mask, and blocks of long vectors save time and memory where the aggregator supports them.
+A dense matrix with one row per device always works. Where the aggregator supports them, three other
+forms save time and memory: sparse vectors, only the columns of a mask that all devices share, and
+blocks of columns of very long vectors.
+
+N is the number of devices, n is the number of vectors in a round, and Q is the model's dimension.
 """
 
 from collections.abc import Mapping, Sequence
@@ -60,20 +63,31 @@ class AggregatorInput(NamedTuple):
     context: Context
     seed: int
     round: int
-    tasks: NDArray[np.intp]  # T_i of all N devices, shape (N,)
+    tasks: NDArray[np.intp]  # the task index of each device, shape (N,)
     state: _Arrays  # the stage's state after the previous round
     measure: bool  # if true, the result includes the distances
 
 
 class Aggregate(NamedTuple):
-    """The result of the aggregator stage."""
+    """The result of the aggregator stage.
 
-    values: Vector | Skipped  # g_t, shape (Q,) or that of `columns`
-    columns: NDArray[Any] | None = None  # the ascending coordinates outside which g_t is zero
-    is_scratch: bool = False  # the next stage may overwrite `values`
-    distances: Sequence[float] = ()  # ‖v_i − g_t‖ of each vector; empty if it was not measured
-    kept: Vector | None = None  # g_t for the next round; None unless a stage needs it
-    state: _Arrays = MappingProxyType({})  # the stage's new state
+    Attributes:
+        values: The aggregate g_t. Its shape is (Q,), or that of `columns` if they are given.
+        columns: The ascending coordinates that `values` belong to. All others are zero.
+        is_scratch: True if the next stage may overwrite `values`.
+        distances: The distance ‖v_i − g_t‖ of each vector v_i; empty if they were not measured.
+        kept: The aggregate again if a stage needs it in the next round, and otherwise None.
+        state: The stage's new state.
+        suspects: The devices that the decoder of a gradient code identified as Byzantine.
+        decode_failed: True if that decoder could not recover the exact mean.
+    """
+
+    values: Vector | Skipped
+    columns: NDArray[Any] | None = None
+    is_scratch: bool = False
+    distances: Sequence[float] = ()
+    kept: Vector | None = None
+    state: _Arrays = MappingProxyType({})
     suspects: tuple[int, ...] = ()
     decode_failed: bool = False
 
@@ -98,13 +112,13 @@ class RoundAggregator:
     model_dtype: np.dtype[Any]
     keeps_aggregate: bool  # the next round needs this round's aggregate
     allows_columns: bool  # the server optimizer can apply an aggregate with `columns`
-    may_overflow: bool  # the vectors are derived from the replies, so they may not be finite
+    may_overflow: bool  # the server computes the vectors from the replies, which can overflow
 
     # True if the aggregate is zero outside the round's shared mask.
     uses_shared_mask: ClassVar[bool] = False
 
     def shortfall(self, n: int, f: int) -> str | None:
-        """The reason why n vectors, f of them Byzantine, are too few; None if they may suffice."""
+        """Return why n vectors are too few if f are Byzantine, or None if they may suffice."""
         return self.aggregation.shortfall(n, f)
 
     def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
@@ -123,7 +137,8 @@ class RoundAggregator:
         if self.may_overflow:
             rows = vectors
         else:
-            # Accepted replies are finite. A placeholder with as many rows avoids scanning them.
+            # Accepted replies are known to be finite. The check below counts finite rows, so a
+            # placeholder with the same number of rows saves it a scan of the vectors.
             device_count = len(context.devices or ())
             rows = np.zeros((device_count, 1))
         reason = self.aggregation.shortfall_of(rows, context)
@@ -182,10 +197,11 @@ def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> boo
     """Return True if only the columns of a mask that all devices share need to be aggregated."""
     if mask_scope(sparsifier) != "round":
         return False
-    if isinstance(sparsifier, RoundRobin):  # round-robin is defined this way
+    if isinstance(sparsifier, RoundRobin):  # by definition, it aggregates only the round's columns
         return True
 
-    # For other masks it is an optimization, which requires that all-zero columns have no effect.
+    # For other masks, leaving out the all-zero columns must not change the result. That is known
+    # only for built-in stages that do not use the previous aggregate.
     builtin_types = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
     stages = [aggregation.rule, *aggregation.before]
     is_builtin = all(type(stage) in builtin_types for stage in stages)
@@ -278,7 +294,11 @@ class _SparseAggregator(RoundAggregator):
 
 @dataclass(frozen=True, eq=False)
 class _DecodingAggregator(RoundAggregator):
-    """Decodes the exact mean from a gradient code such as DRACO; aggregates if that fails."""
+    """Decodes the exact mean from a gradient code such as DRACO.
+
+    If decoding fails, `coding.on_failure` selects between skipping the round and robust
+    aggregation.
+    """
 
     coding: DecodableCoding
     rounding: float
@@ -313,14 +333,18 @@ class _DecodingAggregator(RoundAggregator):
 
 
 class _Matrix:
-    """Collects one row per participant, ordered by id: float addition is not associative."""
+    """Collects one row per participant.
+
+    The rows are ordered by device id rather than by arrival, because floating-point addition is not
+    associative and the result must be reproducible.
+    """
 
     def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
         self._rows = {device: row for row, device in enumerate(devices)}
         self._matrix: Any
         if width < _MIN_LONG_WIDTH:
             self._matrix = np.empty((len(devices), width), dtype)
-        else:  # it may be spooled to a file
+        else:  # `reserve` may put a large matrix into a temporary file
             memory = reserve(len(devices) * width * dtype.itemsize)
             self._matrix = np.frombuffer(memory, dtype).reshape(len(devices), width)
 

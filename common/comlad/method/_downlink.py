@@ -1,9 +1,9 @@
 """The downlink stage: the model that devices receive, exactly or as compressed changes.
 
-With compression the server sends C(x − w), where x is its exact model and w is the devices' copy.
-Whatever C drops stays in x − w and is sent later. This is server-side error feedback (EF21-P,
-Gruntkowska et al., arXiv 2209.15218). All devices have the same w, whether they received it whole
-or as a series of updates.
+With compression, the server sends C(x − w), where C is a compressor, x is the server's exact model
+and w is the devices' copy. The part that C drops stays in x − w and is sent later. This is
+server-side error feedback (EF21-P, Gruntkowska et al., arXiv 2209.15218). All devices have the same
+w, whether they received it whole or as a series of updates.
 """
 
 import zlib
@@ -121,7 +121,8 @@ class ModelUpdate(NamedTuple):
 class SentModel:
     """The devices' copy of the model, which is the state of a compressed downlink.
 
-    It keeps only as many `updates` as take fewer bytes than the whole model.
+    The recent `updates` let a device that missed some rounds catch up. Old ones are dropped once
+    they would together take more bytes than the whole model.
     """
 
     model: Vector  # w, with the type of x and shape (Q,)
@@ -130,7 +131,7 @@ class SentModel:
 
     @classmethod
     def first(cls, model: Vector) -> "SentModel":
-        """w_0 = x_0; the array is not copied."""
+        """Return the initial state, in which devices have the exact `model`. It is not copied."""
         return cls(model, _digest(_bytes_of(model)))
 
     def after(self, change: Payload, mask_key: bytes) -> "SentModel":
@@ -171,7 +172,8 @@ class DownlinkStage:
 
     settings: Downlink
     seed: int
-    masked_by: Compressor | None  # the compressor whose shared mask confines each step
+    # The uplink compressor, if each server step changes only the coordinates of its shared mask.
+    masked_by: Compressor | None
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
         """The stage's initial state; None without `bits`.
@@ -205,7 +207,10 @@ class DownlinkStage:
     def broadcast(
         self, model: Vector, sent: SentModel | None, round: int
     ) -> tuple[Vector, int | None]:
-        """The model at which devices compute, and a checksum if they should verify their copy."""
+        """Return the model at which devices compute in this round, and its checksum.
+
+        The checksum is None except in the rounds in which devices should verify their copy.
+        """
         if sent is not None:
             is_due = round % _CHECKSUM_EVERY == 1  # round 1 is the first to have an update
             checksum = model_checksum(sent.model) if is_due else None
@@ -221,7 +226,15 @@ class DownlinkStage:
     def advance(
         self, sent: SentModel | None, model: Vector, stepped: Stepped, round: int, mask_key: bytes
     ) -> SentModel | None:
-        """The stage's state after the server has stepped from `model` in this round."""
+        """Compress the change that devices need after a server step, and return the new state.
+
+        Args:
+            sent: The stage's current state. It is None without `bits`, and so is the result.
+            model: The server's exact model before the step.
+            stepped: The result of the step.
+            round: The round of the step, which seeds the quantizer.
+            mask_key: The key of the round's shared mask, or empty if there is none.
+        """
         if sent is None:
             return None
         new_model = stepped.model
@@ -257,7 +270,7 @@ class DownlinkStage:
         return sent.after(change, sent_mask_key)
 
     def _sparse_change(self, model: Vector, stepped: Stepped) -> _Indices | None:
-        """The coordinates that a step changed; None unless sending only these is shorter."""
+        """Return the coordinates that a step changed, or None if sending all takes fewer bytes."""
         if stepped.changed is not None:
             is_shorter = self._is_sparse_shorter(len(stepped.changed), len(model))
             return stepped.changed if is_shorter else None
@@ -277,7 +290,12 @@ class DownlinkStage:
     def disclose_tasks(
         self, coding: Coding, tasks: _Indices, permutation: _Indices
     ) -> tuple[_Indices | None, _Indices | None]:
-        """The permutation, shape (N,), or each device's subsets, shape (N, d); one is None."""
+        """Return the part of the data assignment that devices are told.
+
+        Returns:
+            A pair in which exactly one entry is None. The first is the permutation of the N
+                subsets, shape (N,). The second lists the d subsets of each device, shape (N, d).
+        """
         if self.settings.permutation == "own":
             return None, coding.subsets(tasks, permutation)
         return permutation, None

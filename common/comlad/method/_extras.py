@@ -1,7 +1,7 @@
 """The extra fields of a round's plan: named JSON values for the devices' local update.
 
 The wire format, snapshots, audit evidence, the rollback history and the round records all copy an
-`Extras` as a whole, so none of them names a field. A new field has two ends:
+`Extras` as a whole, so none of them names a field. To add a field, change two places:
 
 - The server sets it in `Job.plan_extras`.
 - A local update declares it in `LocalUpdate.extra_fields`, and reads it from `TaskBatch.extras`.

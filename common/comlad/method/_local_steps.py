@@ -18,8 +18,9 @@ from comlad.steps import Optimizer
 T = TypeVar("T")
 _Subsets = NDArray[np.intp]
 
-# Two entries of a device's state are counters of shape (1,): the rounds that its optimizer has
-# run, and the steps that a time budget has skipped. The latter is omitted while it is 0.
+# Two entries of a device's state are counters of shape (1,). One counts the rounds that its
+# optimizer has run. The other counts the steps that were skipped to meet the time budget, and is
+# omitted while it is 0.
 TRAINED_ROUNDS = "trained_rounds"
 _SKIPPED_STEPS = "skipped_steps"
 COUNTERS = (TRAINED_ROUNDS, _SKIPPED_STEPS)
@@ -66,7 +67,10 @@ class Local(Validated):
         return self.steps > 1 or self.optimizer is not None
 
     def steps_in_budget(self, step_seconds: float) -> int:
-        """k, the number of steps that a device takes if each lasts this many seconds."""
+        """Return how many steps fit into the time budget if each takes `step_seconds`.
+
+        The result is at least 1 and at most `steps`.
+        """
         if self.budget_s is None or self.steps * step_seconds <= self.budget_s:
             return self.steps
         # The margin absorbs rounding errors: in floating point, 0.3 / 0.1 is below 3.
@@ -80,17 +84,19 @@ class Local(Validated):
 
 
 class LocalTraining(Objective):
-    """Runs local steps. As an objective, its "gradient" of a subset is the update after K steps.
+    """Wraps an objective, so that the "gradient" of a subset is its update after K local steps.
 
-    Each step uses ∇f_k / w_k, the gradient of the mean loss on subset k. Here w_k = s_k m_k, where
-    m_k is the subset's number of samples and s_k is the scale of f_k; without samples, w_k = 1.
+    The wrapped objective has one loss f_k per data subset k. It is the sum of the losses of the
+    subset's m_k samples, multiplied by a scale s_k. A step uses the gradient of the mean loss, ∇f_k
+    / w_k, with the weight w_k = s_k m_k. For an objective without samples, w_k = 1.
 
-    With plain SGD the update is w_k (x_0 − x_K) / γ = Σ_j ∇f_k(x_j). A server step of γ against the
-    mean of these updates gives FedAvg (McMahan et al., AISTATS 2017, Algorithm 1). With an
-    optimizer the update is x_0 − x_K, starting from zero moments.
+    Let x_j be the local model after j steps. With plain SGD at the learning rate γ, the update is
+    w_k (x_0 − x_K) / γ = Σ_j ∇f_k(x_j). If the server multiplies the mean of these updates by γ and
+    subtracts it, the result is FedAvg (McMahan et al., AISTATS 2017, Algorithm 1). With an
+    optimizer, the update is x_0 − x_K, and the optimizer starts from zero moments.
 
-    A device that stops after k < K steps multiplies its update by K / k, so that the model does not
-    favor the data of fast devices (FedNova; Wang et al., NeurIPS 2020, arXiv 2007.07481).
+    A device that runs out of time multiplies its update by K / (steps taken), so that the model
+    does not favor the data of fast devices (FedNova; Wang et al., NeurIPS 2020, arXiv 2007.07481).
     """
 
     def __init__(self, objective: Objective, local: Local) -> None:
@@ -117,7 +123,11 @@ class LocalTraining(Objective):
     def sampled_gradients(
         self, model: Vector, subsets: _Subsets, samples: Samples | None
     ) -> Vector:
-        """The update of each subset, shape (len(subsets), Q); `samples` have shape (K, b)."""
+        """Return the update of each subset, shape (len(subsets), Q).
+
+        `samples` has one array of shape (K, batch size) per subset, with the sample indices of each
+        step. If it is None, every step uses the whole subset.
+        """
         updates = np.empty((len(subsets), len(model)), self.dtype)
 
         def train(row: int) -> None:
@@ -219,12 +229,13 @@ class LocalTraining(Objective):
         return sampled.sampled_gradients(model, subsets, step_samples)
 
     def _weight(self, subset: int) -> float:
-        """w_k; 1 for an empty subset, whose gradient is 0."""
+        """Return the weight w_k of a subset, or 1 if it is empty and so has a zero gradient."""
         if self._sizes is None or not self._sizes[subset]:
             return 1.0
         if self._scales is None:
             return float(self._sizes[subset] / self._sizes.mean())
-        # s_k is rounded. Recovering the integer N/s_k gives mean losses a weight of exactly 1.
+        # The scale is s_k = (number of subsets) / (number of samples), rounded to a float.
+        # Recovering the integer number of samples gives a weight of exactly 1 where s_k = 1 / m_k.
         count = len(self._sizes)
         total_samples = np.rint(count / self._scales[subset])
         mean_size = total_samples / count

@@ -1,7 +1,8 @@
 """The local update stage: the vector that a device computes from its data in a round.
 
-Every stage computes M devices at once. The result of a device is bit-identical regardless of the
-other devices in the batch.
+Every stage computes the updates of M devices at once. The result of a device is bit-identical
+regardless of the other devices in the batch. x_t is the global model in round t, N is the number of
+devices and of data subsets, and K is the number of local steps.
 """
 
 from collections import defaultdict
@@ -42,7 +43,10 @@ class SiteEvaluator(Protocol):
     def round_metrics(
         self, device: int, round: int, model: Vector, buffers: Vector
     ) -> Mapping[str, float]:
-        """The metrics of x_t. Called after each local update, and sent before that reply."""
+        """Return the metrics of the round's global model.
+
+        It is called after each local update, and the metrics are sent before that update.
+        """
 
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
         """Receive the final model, and return its metrics. Not called if the run fails."""
@@ -50,9 +54,14 @@ class SiteEvaluator(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class LocalUpdate:
-    """The coded gradient at x_t (LAD, Algorithm 1); the base class of all local updates."""
+    """Computes each device's gradient at x_t; the base class of all local updates.
 
-    objective: Objective  # f_1..f_N; it may lack subsets that these devices never compute
+    A device's task names one or more data subsets. The `coding` combines their gradients into the
+    vector that the device sends, which is called the coded gradient.
+    """
+
+    # It has one loss per subset, but may lack the data of subsets that these devices never compute.
+    objective: Objective
     coding: Coding
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
@@ -98,7 +107,7 @@ class LocalUpdate:
         return gradients, _no_states(len(rows))
 
     def declined(self, devices: Sequence[int]) -> set[int]:
-        """The devices that have chosen to send no update in their latest round."""
+        """Return those `devices` that chose to send no update in their latest round."""
         return set()
 
     def outgoing(
@@ -108,7 +117,10 @@ class LocalUpdate:
         return payloads
 
     def lazy(self) -> "LocalUpdate":
-        """An equivalent stage that computes only the coordinates that are read, if it is faster."""
+        """Return an equivalent stage that computes only the coordinates that the caller reads.
+
+        The result is this stage itself if that is impossible, or if the model is too small to gain.
+        """
         can_defer = (
             type(self) is LocalUpdate
             and self.objective.dimension >= _MIN_LAZY_DIMENSION
@@ -126,10 +138,11 @@ class LocalUpdate:
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         """The coded gradient of each device at a model, shape (M, width)."""
         subsets = batch.subsets.ravel()
+        # rows[i, j] is the row of `gradients` for the j-th subset of device i; shape (M, d).
         rows = np.arange(len(subsets)).reshape(batch.subsets.shape)
         if batch.samples is None:
             if len(rows) > 1:  # compute a subset only once, even if several tasks contain it
-                subsets = np.bincount(subsets).nonzero()[0]  # faster than np.unique
+                subsets = np.bincount(subsets).nonzero()[0]  # a faster np.unique(subsets)
                 rows = subsets.searchsorted(batch.subsets)
             gradients = self.update_objective.gradients(model, subsets)
         else:
@@ -143,7 +156,8 @@ class GradientPairs(LocalUpdate):
 
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         gradients, optimizer_states = super()._updates(batch, states)
-        stage = self._with_buffers(batch.buffers)  # an old model must not train the buffers
+        # Use a fresh copy of the buffers, so that the pass at an old model does not update them.
+        stage = self._with_buffers(batch.buffers)
 
         rows_by_model = defaultdict(list)  # devices with the same last model are computed together
         for row, state in enumerate(states):
@@ -219,10 +233,10 @@ class ModelChanges(PseudoGradients):
 class ScriptResult(NamedTuple):
     """The result of one round of a training script."""
 
-    metrics: Mapping[str, float]  # of the model that it received
+    metrics: Mapping[str, float]  # measured on the model that the script received
     samples: int = 0  # the size of its training set; 0 if updates are not weighted
-    change: Vector | None = None  # the received minus the trained model; None for no update
-    buffers: Vector | None = None  # after training, shape (B,)
+    change: Vector | None = None  # received model − trained model; None if it sends no update
+    buffers: Vector | None = None  # the model's buffers after training, as one flat vector
 
 
 class Script(Protocol):
@@ -245,7 +259,7 @@ class Script(Protocol):
 
 
 class Scripts(dict[int, Script]):
-    """The script of each device by id, as a `SiteEvaluator`."""
+    """Maps device ids to their scripts, and implements `SiteEvaluator` with their metrics."""
 
     def round_metrics(
         self, device: int, round: int, model: Vector, buffers: Vector
@@ -264,7 +278,8 @@ class ScriptUpdate(LocalUpdate):
     scripts: Scripts  # empty until the program that starts the scripts adds them
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        scripts = [self.scripts[device] for device in batch.subsets[:, 0].tolist()]
+        device_ids = batch.subsets[:, 0].tolist()  # with scripts, device k has only subset k
+        scripts = [self.scripts[device] for device in device_ids]
 
         base = sha256(np.ascontiguousarray(batch.model).data)
         base.update(batch.buffers.tobytes())
@@ -275,6 +290,7 @@ class ScriptUpdate(LocalUpdate):
         for script, state in zip(scripts, states, strict=True):
             start = self.estimator.start_model(batch.model, state)
             script.start(batch.round, base.digest(), start, batch.buffers)
+            # An update is x_t − y = (x_t − start) + (start − y). The second term is added below.
             offset = np.subtract(batch.model, start, out=start)
             updates.append(LocalGradient(batch.model, offset))
 
@@ -291,7 +307,7 @@ class ScriptUpdate(LocalUpdate):
     def outgoing(
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
-        """Drop the payloads of skipped rounds, and append the sample counts, if there are any."""
+        """Drop the payloads of scripts that sent no update, and append any sample counts."""
         return [
             _outgoing(self.scripts[device].result(), payload)
             for device, payload in zip(devices, payloads, strict=False)
@@ -311,23 +327,30 @@ def _outgoing(result: ScriptResult, payload: Payload | None) -> Payload | None:
 
 
 class _LazyGradients(LocalUpdate):
-    """Defers gradients until the sparsifier has chosen coordinates; 4.5× faster if 1% are kept."""
+    """Defers each gradient until the sparsifier has chosen the coordinates that it sends.
+
+    Only those coordinates are computed, which is 4.5 times as fast if 1% of them are kept.
+    """
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        devices, load = batch.subsets.shape
-        if devices > 1 and load > 1:  # devices that share subsets reuse whole gradients
+        device_count, subsets_per_device = batch.subsets.shape
+        # Devices that may share subsets are faster with whole gradients, which they can reuse.
+        if device_count > 1 and subsets_per_device > 1:
             return super().__call__(batch, states)
 
         gradients = []
-        for row in range(devices):
+        for row in range(device_count):
             vector = cast("Vector", _LazyVector(self, batch, row))
             gradients.append(LocalGradient(batch.model, vector))
-        return gradients, _no_states(devices)
+        return gradients, _no_states(device_count)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _LazyVector:
-    """A multiple of a device's coded gradient that supports only scaling and indexing."""
+    """Stands for `factor` times a device's coded gradient, which is computed when indexed.
+
+    Apart from indexing, it supports only `len` and multiplication by a scalar.
+    """
 
     stage: LocalUpdate
     batch: TaskBatch

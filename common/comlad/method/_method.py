@@ -70,8 +70,9 @@ class StateLayout(NamedTuple):
     def is_identified_by_reply(self) -> bool:
         """True if a saved state is identified by the CRC-32 of the reply that produced it.
 
-        An optimizer's state is saved to disk, where a different run may have left one for the same
-        round. The checksum of a replicated vector tells them apart if there is one.
+        An optimizer's state is saved to disk, where a different run may have left a state for the
+        same round. If the server mirrors one of the estimator's vectors, the checksum of that
+        vector tells the two states apart. Otherwise the checksum of the reply is used.
         """
         return self.has_optimizer and not self.estimator.replicated
 
@@ -94,7 +95,7 @@ class DeviceMethod:
 
     @cached_property
     def width(self) -> int:
-        """The length of a coded vector: Q, unless the gradient code makes it longer."""
+        """The length of a coded vector: the model's dimension, unless the coding extends it."""
         return self.coding.width(self.local.objective.dimension)
 
     @cached_property
@@ -120,14 +121,21 @@ class DeviceMethod:
 
     @cached_property
     def possible_compressors(self) -> tuple[Compressor, ...]:
-        """The configured compressor, and `uncompressed` if the estimator ever bypasses it."""
+        """Every compressor that a device may use in a run.
+
+        The first is the configured compressor. If the estimator sends some updates uncompressed,
+        the second is the identity compressor for those updates.
+        """
         for full_round, is_first in product((False, True), repeat=2):
             if self.estimator.sends_uncompressed(full_round, is_first):
                 return self.compressor, uncompressed(self.compressor)
         return (self.compressor,)
 
     def compressors(self, full_round: bool, is_first: Iterable[bool]) -> list[Compressor]:
-        """The compressor of each device in a round, given whether this is its first reply."""
+        """Return each device's compressor for a round.
+
+        `is_first` has one flag per device, which is True if this is the device's first reply.
+        """
         for_later_reply = self._compressor_for(full_round, is_first=False)
         for_first_reply = self._compressor_for(full_round, is_first=True)
         return [for_first_reply if first else for_later_reply for first in is_first]
@@ -146,7 +154,7 @@ class Method(DeviceMethod):
     downlink: DownlinkStage
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
-    seed: int  # of the server's random streams
+    seed: int  # the seed of the server's random streams
     trailer_bytes: int = 0  # the number of bytes that hooks append to each reply
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
@@ -162,14 +170,20 @@ class Method(DeviceMethod):
         return max(sizes) + self.extra_bytes
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
-        """Draw the key of a shared mask, and those of per-device masks; each is empty if unused."""
+        """Draw the keys from which a sparsifier derives its random masks in this round.
+
+        Returns:
+            The key of the mask that all devices share, and a tuple with one key per device. The
+                sparsifier uses at most one of the two, and an unused one is empty.
+        """
         scope = mask_scope(self.compressor)
         if scope == "device":
             return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
         if scope == "none":
             return b"", ()
 
-        shared_key = rng.bytes(MASK_KEY_BYTES)  # always drawn, so that later draws do not shift
+        # Draw a key even if round-robin replaces it, so that later draws from `rng` do not shift.
+        shared_key = rng.bytes(MASK_KEY_BYTES)
         first_stage = chain_stages(self.compressor)[0]
         if isinstance(first_stage, RoundRobin):
             shared_key = first_stage.mask_key(self.seed, round)

@@ -17,7 +17,7 @@ _MIN_EXACT_SQUARE = 1e-25
 
 
 class Stepped(NamedTuple):
-    """x_{t+1} and the optimizer's new state."""
+    """The result of a server step: the new model x_{t+1}, and the optimizer's new state."""
 
     model: Vector
     state: StepState
@@ -46,10 +46,18 @@ class ServerOptimizer:
         state: StepState,
         may_overwrite: bool,
     ) -> Stepped | Skipped:
-        """Compute x_{t+1}; the round is skipped if it or the new state is not finite.
+        """Compute the next model. The given `model` is not modified.
 
-        `aggregate` is g_t in `columns`, the only coordinates that change (None for all). With
-        `may_overwrite`, x_{t+1} may reuse its memory. The model is not modified.
+        Args:
+            model: The current model x_t.
+            aggregate: The round's aggregate, restricted to `columns` if they are given.
+            columns: The only coordinates that change, or None for all.
+            round: The round, which determines the learning rate.
+            state: The optimizer's state after the previous step.
+            may_overwrite: If true, the result may reuse the memory of `aggregate`.
+
+        Returns:
+            The step, or `Skipped` if the new model or the new state would not be finite.
         """
         step = self.step
         old = model if columns is None else model[columns]

@@ -1,4 +1,4 @@
-"""Aggregate sparse vectors without building a dense (n, Q) matrix, which may not fit in memory."""
+"""Aggregate sparse vectors without expanding them to a matrix, which may not fit in memory."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -29,13 +29,17 @@ class SparseVector(NamedTuple):
 def aggregate_blocks(
     rule: SparseAggregator, vectors: Sequence[SparseVector], context: Context, dimension: int
 ) -> Iterator[tuple[int, NDArray[np.float64]]]:
-    """Yield the first coordinate and the aggregate of each block."""
+    """Aggregate the vectors one block of consecutive coordinates at a time.
+
+    Yields:
+        The first coordinate of each block, and the dense aggregate of that block.
+    """
     value_count = sum(len(vector.indices) for vector in vectors)
     block_count = 1 + max(value_count // _BLOCK_VALUES, dimension // _BLOCK_WIDTH)
     bounds = np.linspace(0, dimension, block_count + 1).astype(int).tolist()
     # For each vector, the positions of the block boundaries in its indices.
     all_offsets = [np.searchsorted(vector.indices, bounds) for vector in vectors]
-    n = context.count(vectors)
+    total_weight = context.count(vectors)
 
     for block, (start, end) in enumerate(pairwise(bounds)):
         indices = []
@@ -53,7 +57,10 @@ def aggregate_blocks(
 
         columns = np.concatenate(indices, dtype=np.int64) - start
         block_values = np.concatenate(values, dtype=np.float64)
-        yield start, rule.aggregate_sparse(columns, block_values, n, end - start, block_context)
+        yield (
+            start,
+            rule.aggregate_sparse(columns, block_values, total_weight, end - start, block_context),
+        )
 
 
 def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
@@ -78,10 +85,13 @@ def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
 def distances(
     vectors: Sequence[SparseVector], aggregate: NDArray[Any], columns: NDArray[Any] | None = None
 ) -> list[float]:
-    """‖v_i − g‖ of each vector, in time proportional to its number of values.
+    """Return the distance ‖v − g‖ of each sparse vector v from the aggregate g.
 
-    The coordinates where a vector is zero contribute ‖g‖² minus the squares of g at the vector's
-    indices, so a distance is accurate to about 1e-8 ‖g‖. With `columns`, g is sparse too.
+    After one pass over g, the time per vector is proportional to its number of values. The
+    coordinates where v is zero contribute ‖g‖² minus the squares of g at the indices of v. Because
+    of this subtraction, a distance is accurate only to about 1e-8 ‖g‖.
+
+    If `columns` is given, `aggregate` holds only the values of g at those coordinates.
     """
     parts = (aggregate[block].astype(np.float64, copy=False) for block in blocks(len(aggregate)))
     squared_norm = sum(float(part @ part) for part in parts)

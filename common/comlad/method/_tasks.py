@@ -14,7 +14,8 @@ from comlad.method._extras import NO_EXTRAS, Extras
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
-# Positions of samples in a subset: shape (b,), or (K, b) for K local steps.
+# Each array holds the positions of a minibatch's samples within one subset. Its shape is (b,) for
+# the batch size b, or (K, b) for K local steps.
 Samples = Sequence[NDArray[np.intp]]
 
 
@@ -41,7 +42,11 @@ class Sampling(Validated):
     batch_size: PositiveInt32 | None = None
 
     def share(self, objective: Objective) -> float:
-        """b/m, the share of all samples in a round; raises ConfigError if a subset is empty."""
+        """Return the share of all samples that one minibatch from each subset covers.
+
+        Raises:
+            ConfigError: A batch size is set, but the objective has a subset without samples.
+        """
         size = self.batch_size
         if size is None:
             return 1.0
@@ -53,7 +58,10 @@ class Sampling(Validated):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TaskBatch:
-    """The tasks of M devices that are computed together; see `Assignment` for the other fields."""
+    """The tasks of M devices that are computed together.
+
+    The fields without a comment have the same meaning as in `comlad.rounds.Assignment`.
+    """
 
     round: int
     plan_id: int
@@ -64,7 +72,7 @@ class TaskBatch:
     subsets: NDArray[np.intp]  # the d subsets of each task, shape (M, d)
     # One minibatch per entry of `subsets`, in row-major order; None for all samples.
     samples: Samples | None = None
-    steps: Sequence[Steps] | None = None
+    steps: Sequence[Steps] | None = None  # the local steps of each device; None for all K
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
     extras: Extras = NO_EXTRAS
 
@@ -100,7 +108,7 @@ class Minibatches(NamedTuple):
     by_subset: bool = False
 
     def add_to(self, batch: TaskBatch, objective: Objective) -> TaskBatch:
-        """The same tasks with their minibatches."""
+        """Return a copy of `batch` with `samples` drawn, or `batch` if all samples are used."""
         if self.size is None or batch.full_round:
             return batch
 
