@@ -22,24 +22,25 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import parse_event
 from comlad.wire._pieces import as_field, parse, total_size, windows
 
-# A disconnect loses the chunk in transit, which takes 1 s at 0.5 Mbit/s.
+# Chunks are small, because a disconnect loses the chunk in transit. One takes 1 s at 0.5 Mbit/s.
 ARRAYS_CHUNK_BYTES = 2**16
-# For audits; below the smallest message limit that a server can have.
+# The chunk size of the states that devices upload for audits. It is below the smallest message
+# limit that a server can have.
 STATE_CHUNK_BYTES = 2**15
 
-_TYPES: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
+_DTYPE_BY_CODE: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
     dataset_pb2.ELEMENT_TYPE_FLOAT64: np.dtype("<f8"),
     dataset_pb2.ELEMENT_TYPE_FLOAT32: np.dtype("<f4"),
     dataset_pb2.ELEMENT_TYPE_INT64: np.dtype("<i8"),
     dataset_pb2.ELEMENT_TYPE_UINT8: np.dtype("u1"),
 }
-_CODES = {dtype: code for code, dtype in _TYPES.items()}
-_VECTOR_FRAMING_BYTES = (
-    256  # an upper bound on the bytes for the name, type and shape of a state vector
-)
+_CODE_BY_DTYPE = {dtype: code for code, dtype in _DTYPE_BY_CODE.items()}
+# An upper bound on the bytes for the name, type and shape of a state vector.
+_VECTOR_FRAMING_BYTES = 256
 _CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
-# These arrays of a dataset have an entry per subset. In this range of lengths they are run-length
-# encoded if that is shorter; otherwise each of N devices would download 16 N bytes.
+# These arrays of a dataset have one entry per subset, so each of N devices would download 16 N
+# bytes for them. They are therefore run-length encoded if their length is in this range and they
+# have long runs of equal values.
 _PER_SUBSET_ARRAYS = ("sizes", "scales")
 _RUN_CODED_LENGTHS = range(2**8, 2**24)
 
@@ -75,10 +76,10 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
     for name in sorted(arrays):
         array = arrays[name]
         dtype = array.dtype.newbyteorder("<")
-        if dtype not in _CODES:
+        if dtype not in _CODE_BY_DTYPE:
             message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
             raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
-        head = dataset_pb2.Array(name=name, element_type=_CODES[dtype], shape=array.shape)
+        head = dataset_pb2.Array(name=name, element_type=_CODE_BY_DTYPE[dtype], shape=array.shape)
 
         if name in _PER_SUBSET_ARRAYS and array.ndim == 1 and len(array) in _RUN_CODED_LENGTHS:
             changes = np.flatnonzero(array[1:] != array[:-1])
@@ -104,13 +105,18 @@ def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
     if digest != sha256:
         message = f"the dataset has the SHA-256 {digest.hex()}, but Welcome has {sha256.hex()}"
         raise MessageError(message, key="dataset_sha256", code="mismatch")
-    return _decode(data, has_runs=True)
+    return _decode(data, allows_run_lengths=True)
 
 
 def encode_final_model(
     rounds: int, model: Vector, buffers: Vector, description: Mapping[str, Any] | None
 ) -> tuple[bytes, DatasetDigest, EncodedDataset]:
-    """The serialized FinalModel message, and the dataset that it describes with its digest."""
+    """Encode the final model for devices, which download it in the format of a dataset.
+
+    Returns:
+        The serialized FinalModel message that announces the download, the digest of the download,
+            and the download itself.
+    """
     text = np.frombuffer(json.dumps(description).encode(), np.uint8)
     dataset = encode_dataset({"model": model, "buffers": buffers, "description": text})
     digest = dataset.digest()
@@ -121,7 +127,11 @@ def encode_final_model(
 def decode_final_model(
     arrays: Arrays, objective: Objective
 ) -> tuple[Vector, Vector, dict[str, Any] | None]:
-    """The final model, its buffers and its model.json; raises MessageError if malformed."""
+    """Return the final model, its buffers, and the contents of its model.json.
+
+    Raises:
+        MessageError: An array is missing or does not fit the objective, or the JSON is malformed.
+    """
     sizes = {"model": objective.dimension, "buffers": len(objective.initial_buffers())}
     for name, size in sizes.items():
         array = arrays.get(name)
@@ -139,7 +149,8 @@ def decode_final_model(
 def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
     """Yield each serialized FetchEstimatorStateResponse and its number of payload bytes."""
     data = b"".join(encode_dataset(state).pieces)  # a copy: later rounds may change the vectors
-    # Count the framing first, so that an interrupted transfer never overcounts the payload.
+    # The first bytes are attributed to the framing (names, types and shapes), so that an
+    # interrupted transfer never counts more payload than was sent.
     framing = len(data) - sum(vector.nbytes for vector in state.values())
     for start in range(0, len(data), ARRAYS_CHUNK_BYTES):
         chunk = data[start : start + ARRAYS_CHUNK_BYTES]
@@ -214,14 +225,15 @@ def count_state_message(
     byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
-def _decode(data: bytes, *, has_runs: bool = False) -> Arrays:
-    # Drop repeated names first, so that a short message cannot be expanded many times.
+def _decode(data: bytes, *, allows_run_lengths: bool = False) -> Arrays:
+    # Keep only the last array of each name. A short message could otherwise repeat a run-length
+    # encoded array, and have it expanded many times.
     arrays = {array.name: array for array in parse(dataset_pb2.Dataset, data).arrays}
-    return {name: _decode_array(array, has_runs) for name, array in arrays.items()}
+    return {name: _decode_array(array, allows_run_lengths) for name, array in arrays.items()}
 
 
-def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
-    dtype = _TYPES.get(array.element_type)
+def _decode_array(array: dataset_pb2.Array, allows_run_lengths: bool) -> NDArray[Any]:
+    dtype = _DTYPE_BY_CODE.get(array.element_type)
     shape = tuple(array.shape)
     data = array.data
     if dtype is None:
@@ -232,7 +244,9 @@ def _decode_array(array: dataset_pb2.Array, has_runs: bool) -> NDArray[Any]:
         values = np.frombuffer(data, dtype)
         if runs := array.run_lengths:
             is_allowed = (
-                has_runs and array.name in _PER_SUBSET_ARRAYS and sum(runs) in _RUN_CODED_LENGTHS
+                allows_run_lengths
+                and array.name in _PER_SUBSET_ARRAYS
+                and sum(runs) in _RUN_CODED_LENGTHS
             )
             if not is_allowed or len(runs) != len(values):
                 raise ValueError("invalid run lengths")

@@ -39,17 +39,21 @@ class _Encoded(NamedTuple):
     """A serialized message, chunk or group of fields."""
 
     pieces: list[Buffer]
-    payload: int  # the bytes of payload that all devices share
+    payload: int  # the number of payload bytes in it that are meant for all devices
     parts: Sequence[MessagePart] = ()  # the size of each device's own section
     key: Hashable = None  # equal for identical chunks; None if the bytes are specific to a stream
 
 
 class Broadcast:
-    """The messages of a round for each stream.
+    """Encodes the messages of one round for each stream.
 
-    With [downlink] bits, a stream that has a recent model receives only the updates since then.
-    `previous` is the `as_base` of the previous broadcast. A stream that has received that plan gets
-    only the changed coordinates of the model, if that is smaller.
+    With `downlink.bits`, a stream that has a recent model receives only the updates since then.
+
+    Args:
+        plan: The round to send.
+        downlink: The settings that determine how the model is encoded.
+        previous: The `as_base` attribute of the previous broadcast. A stream that received that
+            round gets only the changed coordinates of the model, if they take fewer bytes.
     """
 
     def __init__(
@@ -84,10 +88,15 @@ class Broadcast:
         byte_count: Callable[[], MessageCounter],
         offset: int = 0,
     ) -> Iterator[tuple[bytes, bool]]:
-        """Yield (message or chunk, is last) for a stream that has the model with id `last_sent`.
+        """Yield each serialized message for a stream, with a flag that marks the last one.
 
-        `byte_count` is called for each chunk, because the next round may open before all are sent.
-        An interrupted Round continues from byte `offset` < `size`, given the same stream and model.
+        Args:
+            stream: The ids of the stream's devices.
+            last_sent: The id of the model that the stream already has, or None.
+            byte_count: Returns the counter that is charged for a message. It is called for each
+                chunk, because the next round may open before all chunks are sent.
+            offset: The byte from which an interrupted Round continues. It must be below `size`, and
+                `stream` and `last_sent` must be the same as in the interrupted transfer.
         """
         shared = self._shared_for(last_sent)
         for encoded in self._encode(shared, stream, offset):
@@ -95,7 +104,7 @@ class Broadcast:
             byte_count().add_message(
                 Direction.DOWN, [stream], len(message), encoded.payload, encoded.parts
             )
-            is_last = bool(encoded.parts)
+            is_last = bool(encoded.parts)  # only the last chunk has parts
             yield message, is_last
 
     def size(self, stream: _Stream, last_sent: int | None) -> int:
@@ -152,8 +161,9 @@ class Broadcast:
 
             key = None
             if end <= shared_end and not is_last:
-                # The head contains the stream's message size, and its length shifts all later
-                # bytes. Streams can share a chunk only if they agree on both.
+                # The head (the message's tag and length) differs between streams whose messages
+                # differ in size. That affects the chunk that contains the head. All later chunks
+                # depend only on the head's own length, which shifts their bytes.
                 size_in_chunk = size if start < head_size else 0
                 key = (id(shared), size_in_chunk, head_size, start, end)
             yield _Encoded(pieces, payload=max(overlap, 0), parts=parts if is_last else (), key=key)
@@ -177,7 +187,7 @@ class Broadcast:
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
-    """The shared fields of a Round. With `base`, the model is a change to that plan's model."""
+    """Encode the fields that all streams share; with `base`, the model is sent as a delta."""
     dtype_name = downlink.dtype or f"float{8 * plan.model.itemsize}"
     model = np.ascontiguousarray(plan.model, np.dtype(dtype_name).newbyteorder("<"))
     message, payload = _without_model(plan)
@@ -242,6 +252,7 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
 
 
 def _is_identity(permutation: NDArray[np.intp]) -> bool:
+    """Return True for the identity, which is the only permutation in ascending order."""
     return bool((permutation[1:] > permutation[:-1]).all())
 
 

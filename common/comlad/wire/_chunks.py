@@ -33,7 +33,11 @@ Chunk = pb.Chunk | ChunkView
 
 
 def view_chunk(message: Buffer, field: int) -> ChunkView | None:
-    """A view of the Chunk in `field`, if that is the only field of a large message."""
+    """Parse a large message that consists of one Chunk, without copying the chunk's data.
+
+    `field` is the Chunk's field number. The result is None if the message is small or has any other
+    form; the caller then uses protobuf's parser.
+    """
     if len(message) < _MIN_VIEWED_BYTES or field_number(message[0]) != field:
         return None
 
@@ -44,17 +48,19 @@ def view_chunk(message: Buffer, field: int) -> ChunkView | None:
         chunk = pb.Chunk.FromString(rest)
     except (ValueError, DecodeError):
         return None
-    if len(rest) > len(data):  # unknown fields, which must count toward the flood limit
+    # A large rest consists of unknown fields. The view would hide their size from the flood limit.
+    if len(rest) > len(data):
         return None
     return ChunkView(plan_id=chunk.plan_id, offset=chunk.offset, data=data, last=chunk.last)
 
 
 class Assembly:
-    """An incomplete message for a plan, of which `size` bytes have arrived.
+    """Reassembles one message from its chunks; `size` is the number of bytes so far.
 
     Args:
-        max_bytes: The memory to reserve. It must follow from the experiment, and never from a
-            size that a peer claims.
+        plan_id: The id of the round plan to which all chunks must belong.
+        max_bytes: The memory to reserve. It must follow from the experiment, and never from a size
+            that a peer claims.
         aligned: The offset in the message that is placed at a multiple of 8 bytes in memory.
     """
 
@@ -67,7 +73,10 @@ class Assembly:
 
     @property
     def claimed_size(self) -> int:
-        """The size that follows the message's tag, for display only; 0 if it is malformed."""
+        """The total size that the message's header states, or 0 if the header is malformed.
+
+        The value is not verified, so use it only for display.
+        """
         with suppress(ValueError):
             body_size, head_size = read_varint(self._data[: self.size], start=1)
             return head_size + body_size
@@ -156,7 +165,7 @@ class Uploads:
         return message
 
     def received(self, stream: _Stream) -> int:
-        """The bytes of a stream's incomplete reply, from which it continues after a reconnect."""
+        """Return the size of a stream's incomplete reply: the offset at which it can resume."""
         return self._assemblies[stream].size if stream in self._assemblies else 0
 
     def fail(self, stream: _Stream) -> None:

@@ -17,15 +17,15 @@ from comlad.wire._pieces import MAX_MESSAGE_BYTES, parse, require_size, too_larg
 
 # See Join.protocol in training.proto.
 PROTOCOL = 3
-# Enough for half a million device ids.
+# The size limit of a Join or Ready message. It is enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16
 # The serialized messages that have no fields.
 WORKING = pb.TrainRequest(working=pb.Working()).SerializeToString()
 DECLINED = pb.TrainRequest(declined=pb.Declined()).SerializeToString()
-# Larger integers are not exact in float64 or in most JSON parsers.
+# The largest sample count. Larger integers are not exact in float64 or in most JSON parsers.
 _MAX_SAMPLES = 2**53
-# Up to this magnitude, sums of squares stay finite.
+# The largest feature mean or standard deviation. Up to this value, sums of squares stay finite.
 _MAX_SCALE = 1e100
 _SHA256_BYTES = 32
 _MAX_METRICS = 32
@@ -56,7 +56,10 @@ def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
 
 
 def parse_event(data: bytes, event: str, max_bytes: int) -> pb.TrainRequest:
-    """Parse a message that `starts_with_event`. Protobuf lets a later event replace the first."""
+    """Parse a message for which `starts_with_event` is True, or raise MessageError.
+
+    The event is checked again, because protobuf lets a later event in a message replace the first.
+    """
     request = parse_request(data, max_bytes)
     if request.WhichOneof("event") != event:
         raise MessageError(f"{event} must be the only event in its message", key="event")
@@ -119,10 +122,18 @@ def check_protocol(*, device: int, server: int) -> None:
 def parse_ready(
     data: bytes, devices: int, *, needs_samples: bool, columns: int = 0, is_script: bool = False
 ) -> ReadyClaims:
-    """Check the second message of a stream with this many devices, or raise MessageError.
+    """Validate and decode Ready, which is the second message of a stream.
 
-    `columns` is the number of columns for which devices may share standardization statistics.
-    `is_script` is True for a training script, which must state its sample count in its replies.
+    Args:
+        data: The serialized TrainRequest.
+        devices: The number of devices on the stream.
+        needs_samples: True if each device must report its sample count.
+        columns: The number of columns for which devices may share standardization statistics.
+        is_script: True for a training script, which must send its sample count with its replies
+            instead.
+
+    Raises:
+        MessageError: The message is not a valid Ready.
     """
     request = parse_request(data, MAX_JOIN_BYTES)
     if request.WhichOneof("event") != "ready":
@@ -174,7 +185,8 @@ def _parse_scales(data: bytes, columns: int) -> Scales | None:
     """Decode the float64 mean and standard deviation of each column; None if `data` is empty."""
     if not data:
         return None
-    require_size("Ready.scales", len(data), 16 * columns, unit="bytes per device")
+    statistics_bytes = 16 * columns  # two float64 values per column
+    require_size("Ready.scales", len(data), statistics_bytes, unit="bytes per device")
     numbers = np.frombuffer(data, "<f8").reshape(2, columns)
     means, deviations = numbers
     is_in_range = (np.abs(numbers) <= _MAX_SCALE).all()  # false for NaN
@@ -208,7 +220,8 @@ def encode_ready(claims: ReadyClaims) -> bytes:
         adds_noise=claims.adds_noise,
         resume=claims.resume,
     )
-    if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - 8:
+    envelope_bytes = 8  # room for the tag and length of Ready within the TrainRequest
+    if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - envelope_bytes:
         raise ConfigError(
             f"the standardization statistics take {ready.ByteSize():,} bytes, but the limit is "
             f'{MAX_JOIN_BYTES:,}; run fewer devices per process, or set standardize = "test"',
@@ -246,9 +259,13 @@ def check_metrics(metrics: Mapping[str, float]) -> None:
 
 
 def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
-    """The Report with the finite metrics of x_t for each slot.
+    """Serialize a Report with each device's metrics of the round's global model.
 
-    Raises ValueError as `check_metrics` does, and ConfigError if the Report exceeds gRPC's limit.
+    `metrics` is in slot order. Values that are not finite are left out.
+
+    Raises:
+        ValueError: The metrics do not pass `check_metrics`.
+        ConfigError: The Report exceeds gRPC's message limit.
     """
     report = pb.Report(round=round)
     for slot, device_metrics in enumerate(metrics):
@@ -268,7 +285,8 @@ def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
 
 def report_bound(devices: int) -> int:
     """The maximum size in bytes of a Report from a process with this many devices."""
-    return _REPORT_BYTES_PER_DEVICE * devices + 16
+    header_bytes = 16  # the Report's tag and length, and its round
+    return _REPORT_BYTES_PER_DEVICE * devices + header_bytes
 
 
 def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:

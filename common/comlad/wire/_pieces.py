@@ -19,8 +19,9 @@ from comlad.v1 import training_pb2 as pb
 
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
-# Larger chunks are faster. But every stream buffers one or two of them, a disconnect loses the
-# current chunk, and progress is visible only between chunks.
+# The range of chunk sizes. Larger chunks are faster, but they have three costs: every stream
+# buffers one or two chunks, a disconnect loses the current chunk, and progress is visible only
+# between chunks.
 SMALL_CHUNK_BYTES = 2**16
 LARGE_CHUNK_BYTES = 2**20
 # The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
@@ -58,9 +59,10 @@ def split_message(
 
 
 def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tuple[int, int]]:
-    """The start and end of each chunk of a message of `size` bytes, from `offset` on.
+    """Yield the start and end of each chunk of a message of `size` bytes, from `offset` on.
 
-    Chunks end at multiples of `chunk_size` for any offset, so that streams can share them.
+    Whatever the offset, all chunks but the last end at multiples of `chunk_size`, so that streams
+    can share encoded chunks. `receivers` is passed to `chunk_size`.
     """
     if not 0 <= offset < size:
         raise ValueError(f"offset {offset} is not within a message of {size} bytes")
@@ -71,7 +73,11 @@ def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tup
 
 
 def chunk_size(size: int, receivers: int = 1) -> int:
-    """A power of two from 64 KiB to 1 MiB; above 64 KiB only for messages of 8 MiB or more."""
+    """Return the chunk size for a message of `size` bytes that goes to this many `receivers`.
+
+    The result is a power of two from 64 KiB to 1 MiB. It exceeds 64 KiB only for messages of 8 MiB
+    or more, and it shrinks with many receivers, because each of them buffers a chunk.
+    """
     wanted = min(size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES)
     exponent = max(wanted, SMALL_CHUNK_BYTES).bit_length() - 1
     return 1 << exponent
@@ -80,7 +86,10 @@ def chunk_size(size: int, receivers: int = 1) -> int:
 def encode_chunk(
     event: _Event, plan_id: int, pieces: list[Buffer], start: int, end: int
 ) -> list[Buffer]:
-    """The Chunk with this byte range of a message, or the message itself if that is all of it."""
+    """Encode a byte range of a message as a Chunk within an `event` message.
+
+    If the range covers the whole message, the message is returned unchanged.
+    """
     is_last = end == total_size(pieces)
     if is_last and start == 0:
         return pieces
@@ -103,11 +112,14 @@ def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
 def split_field(
     message: memoryview, number: int, max_fields: int
 ) -> tuple[bytes, list[memoryview]]:
-    """Split a serialized message into its other fields, and views of the fields with this number.
+    """Separate the fields with this `number` from the rest of a serialized message.
+
+    Returns:
+        A serialized message with all other fields, and a view of each matching field's value.
 
     Raises:
-        ValueError: The message is malformed, has more than `max_fields` fields, or has a field
-            that this protocol does not use. The caller then falls back to protobuf's parser.
+        ValueError: The message is malformed, has more than `max_fields` fields, or has a field that
+            this protocol does not use. The caller then falls back to protobuf's parser.
     """
     wanted_tag = _length_delimited_tag(number)
     others: list[memoryview] = []

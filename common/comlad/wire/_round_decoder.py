@@ -59,11 +59,14 @@ class _ModelField(NamedTuple):
 
 
 class RoundDecoder:
-    """Decodes the messages after Welcome, on one stream and on those that resume it.
+    """Decodes the messages after Welcome, on one stream and on the streams that resume it.
 
-    Models are converted to `dtype`, the type of the gradients. `copy` is needed in a run with
-    [downlink] bits, and `buffers` are the `initial_buffers` of the method. `extra_fields` are those
-    of its local update; by default, a Round must not have any extras.
+    Args:
+        welcome: The settings against which each message is validated.
+        dtype: The type of the gradients, to which received models are converted.
+        copy: The process's copy of the model. It is required in a run with `downlink.bits`.
+        buffers: The method's `initial_buffers`, which determine the type and size of received ones.
+        extra_fields: The `extra_fields` of the local update. By default, a Round must have none.
     """
 
     def __init__(
@@ -88,7 +91,8 @@ class RoundDecoder:
         self._index_type = index_type(welcome.device_count)
         self._mask_scope = mask_scope(welcome.compressor)
         self._has_state = welcome.device_state.on_devices
-        # The tag and length of a model in each type.
+        # For each type in which a model can be sent: the bytes that precede the model (its tag and
+        # length), and that type.
         self._model_heads = [
             (field_head(MODEL_FIELDS[name], sent_type.itemsize * self._dimension), sent_type)
             for name, sent_type in _TYPES.items()
@@ -109,14 +113,14 @@ class RoundDecoder:
 
     @property
     def incomplete(self) -> pb.Resume | None:
-        """The plan and the bytes so far of a Round whose last chunk has not arrived."""
+        """The plan id and the received size of a partly received Round; None if there is none."""
         if self._assembly is None:
             return None
         return pb.Resume(plan_id=self._assembly.plan_id, offset=self._assembly.size)
 
     @property
     def progress(self) -> tuple[int, int]:
-        """The bytes so far of an incomplete Round, and the total that it claims to have."""
+        """The received and the announced size of a partly received Round, or else (0, 0)."""
         if self._assembly is None:
             return 0, 0
         return self._assembly.size, self._assembly.claimed_size
@@ -128,7 +132,7 @@ class RoundDecoder:
         if message is None:
             message, model = self._parse(data)
         if isinstance(message, Chunk):
-            whole = self._add(message)
+            whole = self._add_chunk(message)
             if whole is None:
                 return None
             message, model = self._parse(whole)
@@ -145,7 +149,7 @@ class RoundDecoder:
             self._copy.keep(self._previous.model, message)
         return self._previous
 
-    def _add(self, chunk: Chunk) -> memoryview | None:
+    def _add_chunk(self, chunk: Chunk) -> memoryview | None:
         """Add a chunk, and return the message if it is complete.
 
         A chunk at offset 0 replaces any incomplete Round, which the server has abandoned.
@@ -154,7 +158,8 @@ class RoundDecoder:
         if is_first and self._find_model(chunk.data) is not None:
             self._previous = None  # lets the new model reuse the previous model's memory
         if is_first or self._assembly is None:
-            # Two field headers precede the model, the Round's and its own, usually of equal size.
+            # Align the model in memory. It follows the Round's header and its own header, which
+            # usually have the same length.
             model_head, _ = self._model_heads[0]
             self._assembly = Assembly(chunk.plan_id, self.max_bytes, aligned=2 * len(model_head))
 
@@ -164,9 +169,11 @@ class RoundDecoder:
         return whole
 
     def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None]:
-        """The event in a TrainResponse, and the model if that is its first field.
+        """Parse a TrainResponse, and return its event and possibly its model.
 
-        An aligned model is returned as a view, whereas protobuf would copy it twice.
+        If the event is a Round whose first field is the model, the model is returned separately and
+        left out of the Round. It is then a view of `data` if it is aligned, whereas protobuf would
+        copy it twice. In all other cases, the second result is None.
         """
         field = self._find_model(data)
         if field is not None:
@@ -336,10 +343,13 @@ class ModelMismatchError(MessageError):
 
 
 class ModelCopy:
-    """The model w of a device process in a run with [downlink] bits. It survives reconnects.
+    """A device process's copy of the model in a run with `downlink.bits`.
 
-    If Welcome has the seed of x_0, the device computes x_0 itself from `objective`. Otherwise it
-    begins with the weights of its training script, which save a download if they equal x_0.
+    The server sends compressed updates to this copy, which is kept across reconnects.
+
+    If Welcome contains the seed of the initial model, the device computes that model itself from
+    `objective`. Otherwise the copy starts as `script_weights`, the weights of a training script,
+    which avoids the first download if they equal the server's initial model.
     """
 
     def __init__(
@@ -363,7 +373,12 @@ class ModelCopy:
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates) -> _Model:
-        """Apply updates to a new array; raises MessageError, such as `ModelMismatchError`."""
+        """Return the model after the updates in `message`. Call `keep` to store it.
+
+        Raises:
+            ModelMismatchError: The result does not have the server's checksum.
+            MessageError: The updates are malformed, or apply to a different model.
+        """
         model = self._model
         base = message.base_id
         if model is None or base != self.id:

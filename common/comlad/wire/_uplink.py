@@ -1,7 +1,7 @@
 """Replies: encode them on a device; bound their size, receive and count them on the server.
 
-`Inbox` passes each device's update on to `Replies`. It answers a message that is not accepted with
-a Rejection; no message can raise an exception there.
+`Inbox` passes each device's update on to `Replies`. If a message is invalid, `Inbox` answers with a
+Rejection rather than raising an exception, so that one device cannot disturb the others.
 """
 
 import logging
@@ -46,7 +46,8 @@ _MIN_VIEWED_BYTES = 2**17
 _FRAMING_BYTES = 64
 # The size of a Reply with only a round and a plan.
 _EMPTY_REPLY_BYTES = 13
-# gRPC always accepts this size, so that `Inbox` can explain why a slightly oversized message fails.
+# The gRPC limit is never below this size. A message that is only slightly too large then reaches
+# `Inbox`, which can tell the device what is wrong.
 _MIN_TRANSPORT_BOUND = 2**16
 
 
@@ -108,19 +109,23 @@ class Inbox:
                 rejections.append(self._reject(stream, part.slot, stray))
         return rejections
 
-    def _bound(self, stream: _Stream) -> int:
+    def _max_reply_bytes(self, stream: _Stream) -> int:
         if stream not in self._bounds:
             self._bounds[stream] = plan_bound(self.replies, stream)
         return self._bounds[stream]
 
-    def _parse(self, stream: _Stream, data: Buffer, is_joined: bool = False) -> _Parsed | None:
-        """The reply in a message, or the one that a chunk completes; None if more chunks follow."""
-        bound = self._bound(stream)
+    def _parse(self, stream: _Stream, data: Buffer, is_reassembled: bool = False) -> _Parsed | None:
+        """Parse a Reply, or add a chunk and parse the Reply that it completes.
+
+        The result is None if more chunks follow. `is_reassembled` is True if `data` was itself put
+        together from chunks, in which case it must not be a chunk again.
+        """
+        bound = self._max_reply_bytes(stream)
         if _MIN_VIEWED_BYTES <= len(data) <= bound:
-            if not is_joined:
+            if not is_reassembled:
                 chunk = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
                 if chunk is not None:
-                    return self._join(stream, chunk, bound)
+                    return self._add_chunk(stream, chunk, bound)
 
             # A view keeps its whole message in memory, so allow only one per stream and round.
             is_first = not self.replies.cohort.any_replied(stream)
@@ -132,8 +137,8 @@ class Inbox:
                     return _with_parts(reply, values)
 
         request = parse_request(data, bound)
-        if request.HasField("chunk") and not is_joined:
-            return self._join(stream, request.chunk, bound)
+        if request.HasField("chunk") and not is_reassembled:
+            return self._add_chunk(stream, request.chunk, bound)
         if not request.HasField("reply"):
             raise MessageError("expected a Reply after Ready", key="event", code="unexpected")
 
@@ -145,18 +150,18 @@ class Inbox:
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
         return _with_parts(request.reply, [part.values for part in request.reply.parts])
 
-    def _join(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
+    def _add_chunk(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         """Add a chunk to the stream's reply, and parse the reply if it is now complete."""
         plan_id = self.replies.plan_of(*stream).plan_id
         is_first = chunk.plan_id == plan_id and chunk.offset == 0
         if is_first and self.replies.cohort.all_replied(stream):
-            self.uploads.fail(stream)  # before it allocates memory
+            self.uploads.fail(stream)  # refuse a second reply before memory is reserved for it
             raise self.replies.not_expected(stream[0])
 
         whole = self.uploads.add(stream, chunk, plan_id=plan_id, max_bytes=bound)
         if whole is None:
             return None
-        return self._parse(stream, whole, is_joined=True)
+        return self._parse(stream, whole, is_reassembled=True)
 
     def _check_plan(self, stream: _Stream, reply: pb.Reply) -> None:
         plan = self.replies.plan_of(*stream)
@@ -194,10 +199,13 @@ class Inbox:
         """Return True if a stream has sent so much invalid data that it should be disconnected."""
         limit = _max_rejections(stream)
         dropped = self.uploads.dropped_bytes[stream]
-        return self._rejections[stream] > limit or dropped > limit * self._bound(stream)
+        return self._rejections[stream] > limit or dropped > limit * self._max_reply_bytes(stream)
 
     def receive_simulated(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
-        """Receive the replies of simulated processes, without serializing and parsing them."""
+        """Receive the replies of simulated processes, without serializing and parsing them.
+
+        `payloads` is indexed by device id, and has None for a device that does not reply.
+        """
         method = self.replies.method
         cohort = self.replies.cohort
         # A payload up to this size is within the bound of whichever compressor its device uses.
@@ -289,8 +297,8 @@ def reply_messages(
 ) -> Iterator[bytes]:
     """Yield a reply as one message, or as chunks if it exceeds 64 KiB.
 
-    `payloads` has an entry for each participating device: None if it does not reply. An
-    interrupted reply continues with the chunks from byte `offset` on.
+    `payloads` has one entry per participating device, which is None if that device does not reply.
+    To resume an interrupted reply, pass the number of bytes that the server has as `offset`.
     """
     slots = count() if assignment.slots is None else assignment.slots
     pieces = encode_reply(assignment, zip(slots, payloads, strict=False))
@@ -400,10 +408,10 @@ def reply_bound(method: Method, devices: int) -> int:
 def transport_bound(method: Method, columns: int = 0, *, has_reports: bool = False) -> int:
     """The largest message in bytes that gRPC should accept from a device process.
 
-    A message occupies memory before it can be validated, so the limit is the size of the largest
-    possible message for all devices: their reply, their Ready with the statistics of this many
-    `columns`, or their Report if the run `has_reports`. A Join is always smaller, and so is the
-    Report of a training script, whose process has only one device.
+    A message occupies memory before it can be validated, so the limit should be tight. It is the
+    size of the largest message that a process with all devices could send. That is a reply, a Ready
+    with the statistics of `columns` columns, or, if `has_reports` is set, a Report. A Join is
+    always smaller, and so is the Report of a training script, whose process has only one device.
     """
     bounds = [_MIN_TRANSPORT_BOUND, reply_bound(method, method.device_count)]
     if columns:

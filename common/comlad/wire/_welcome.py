@@ -52,7 +52,8 @@ _RANDOM_KEY_BYTES = 16
 class Welcome:
     """The settings of the experiment that a device process receives; see training.proto.
 
-    A number or a message that is unset there is None here. `keys` and `devices` are in slot order.
+    The fields are documented in training.proto. A number or message that is unset in the protobuf
+    message is None here. `keys` and `devices` are in slot order.
     """
 
     device_count: int
@@ -369,9 +370,10 @@ def _decode_privacy(message: pb.Welcome) -> Privacy:
     return table.resolved("simulated" if sent.simulated else "protected")
 
 
-def _encode_component(family: Registry[T], part: T) -> pb.Component:
+def _encode_component(registry: Registry[T], part: T) -> pb.Component:
+    """Encode a component as its kind and settings, without those that devices must not get."""
     announced = part.announced() if isinstance(part, Pretrained) else part
-    table = family.write(announced)
+    table = registry.write(announced)
 
     omitted_keys = list(getattr(part, "EVALUATION_KEYS", ()))
     if not is_on_devices(part):  # devices with local data need the keys that describe its format
@@ -389,7 +391,8 @@ def _encode_component(family: Registry[T], part: T) -> pb.Component:
     )
 
 
-def _decode_component(family: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
+def _decode_component(registry: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:
+    """Build a component from the server's settings, loading its Python files from `code`."""
     digests = {file.name: file.sha256 for file in component.files}
     try:
         table: Any = json.loads(component.parameters)
@@ -397,10 +400,10 @@ def _decode_component(family: Registry[T], component: pb.Component, code: Sequen
             raise ValueError("the parameters are not a JSON object")
         table = load_announced_references({**table, "kind": component.kind}, digests, code)
     except (ValueError, RecursionError) as error:
-        raise _unusable(family.family, error) from error
+        raise _unusable(registry.family, error) from error
 
-    with _from_server(family.family):
-        part = family.read(table)
+    with _from_server(registry.family):
+        part = registry.read(table)
     return part.on_device(code) if isinstance(part, Pretrained) else part
 
 

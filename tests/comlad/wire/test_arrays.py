@@ -21,7 +21,7 @@ from comlad.wire import (
     encode_estimator_state,
     estimator_state_bound,
 )
-from comlad.wire._arrays import _TYPES, ARRAYS_CHUNK_BYTES
+from comlad.wire._arrays import _DTYPE_BY_CODE, ARRAYS_CHUNK_BYTES
 
 arrays = hnp.arrays(
     st.sampled_from([np.float64, np.float32, np.int64, np.uint8]),
@@ -108,7 +108,7 @@ def test_rejects_arrays_of_other_types(dtype: Any) -> None:
 
 
 def test_supports_every_element_type() -> None:
-    assert set(_TYPES) == set(pb.ElementType.values()) - {pb.ELEMENT_TYPE_UNSPECIFIED}
+    assert set(_DTYPE_BY_CODE) == set(pb.ElementType.values()) - {pb.ELEMENT_TYPE_UNSPECIFIED}
 
 
 class TestEstimatorState:
