@@ -1,4 +1,4 @@
-"""The `[network]` table of an experiment, and a model of its links that needs no clock.
+"""The `[network]` table of an experiment, and a model that computes its transfer times.
 
 Read `_link.py` first: it computes when a transfer over one link ends. `_table.py` turns the
 settings into links, and `_timeline.py` simulates many concurrent transfers.

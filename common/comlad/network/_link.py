@@ -13,10 +13,10 @@ from pathlib import Path
 from comlad.config import invalid, read_file, require
 from comlad.errors import ConfigError
 
-PACKET_BYTES = 1500  # the MTU, and the size of a delivery opportunity in a trace
+PACKET_BYTES = 1500  # the MTU, and the bytes that each line of a trace file can deliver
 _HEADER_BYTES = 52  # IPv4 and TCP with timestamps
 _UNITS = {"kbit": 10**3, "mbit": 10**6, "gbit": 10**9}
-_MAX_OUTAGES = 10**6  # during a single transfer
+_MAX_OUTAGES = 10**6  # a transfer that is interrupted this often is treated as never ending
 _MAX_TIMESTAMP_DIGITS = 12
 
 
@@ -57,8 +57,9 @@ class Rate:
 class Trace:
     """A recorded capacity in the format of Mahimahi (Netravali et al., USENIX ATC 2015).
 
-    Each line of a trace file is a millisecond in which the link can deliver 1,500 bytes. Unused
-    capacity is lost, and the trace repeats after its last timestamp.
+    Each line of a trace file is a delivery opportunity: a millisecond in which the link can deliver
+    one packet of 1,500 bytes. Several lines may name the same millisecond. Unused capacity is lost,
+    and the trace repeats after its last timestamp.
     """
 
     slots: tuple[int, ...] = field(repr=False)  # the sorted timestamps, modulo `period_ms`
@@ -103,7 +104,8 @@ class Trace:
 
     def finish(self, start: float, size: float) -> float:
         """The time at which a transfer of `size` bytes ends."""
-        # Without the margin, a rounding error could push the last byte past a gap of seconds.
+        # Find the opportunity that carries the last byte. Without the margin of 1e-6 packets, a
+        # rounding error could select the next opportunity, which may be seconds later.
         packets = self._packets_before(start) + size / PACKET_BYTES - 1e-6
         periods, position = divmod(packets, len(self.slots))
         slot_ms = self.slots[min(int(position), len(self.slots) - 1)]
@@ -119,7 +121,8 @@ class Trace:
         """The fractional number of delivery opportunities from position 0 until a time."""
         periods, offset_ms = divmod(1000 * time + self.start_ms, self.period_ms)
 
-        # Spreading each opportunity over its millisecond lets small packets share it.
+        # Interpolate within the current millisecond, so that several small packets can share one
+        # opportunity.
         first = bisect_left(self.slots, int(offset_ms))
         end = bisect_right(self.slots, int(offset_ms))
         fraction = offset_ms % 1
@@ -198,7 +201,7 @@ class Channel:
         return size
 
     def starting_at(self, fraction: float) -> "Channel":
-        """This channel with its trace, if it has one, replayed from a fraction of its period."""
+        """Return a copy whose trace starts at this fraction of its period, if it has a trace."""
         if not isinstance(self.capacity, Trace):
             return self
         start_ms = int(fraction * self.capacity.period_ms)

@@ -57,7 +57,13 @@ PROFILES = {
 
 
 class Computer(NamedTuple):
-    """A device's time for one gradient of one subset, its relative jitter, and its absences."""
+    """The computation speed of a simulated device.
+
+    Attributes:
+        seconds: The time for one gradient of one subset.
+        jitter: The largest fraction by which that time varies from round to round.
+        absences: The periods in which the device is switched off.
+    """
 
     seconds: float
     jitter: float
@@ -239,7 +245,8 @@ class Network(_LinkKeys):
 
         self.computers(count, seed=0)  # validates the computation times
 
-        # A device is cut off by the outages of its own link and by those of the server's link.
+        # A device is cut off by the outages of its own link and by those of the server's link, so
+        # the two are checked together.
         server_outages = self.server_link().up.outages
         for table in self._tables():
             link_outages = table.outages or ()
@@ -283,7 +290,8 @@ class Network(_LinkKeys):
         """
         normal_draws = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
 
-        # Each table with the prefix of its keys and its devices. Groups override [network].
+        # Each entry has the prefix of a table's keys in error messages, the table, and its devices.
+        # Groups come later, so that they override [network].
         tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
         for name, group in self.groups.items():
             tables.append((f"groups.{name}.", group, group.ids()))

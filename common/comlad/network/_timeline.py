@@ -20,7 +20,8 @@ from comlad.rng import RandomStream, run_generator
 Process = tuple[int, ...]
 
 _FRAMING_BYTES = 14  # gRPC's message prefix and the header of an HTTP/2 frame
-# The stages of an exchange. The first two also index the directions of the server's link.
+# The stages of an exchange: the model's download, the reply's upload, and the reply's arrival.
+# `_DOWN` and `_UP` also index the two directions of the server's link.
 _DOWN = 0
 _UP = 1
 _ARRIVED = 2
@@ -78,7 +79,10 @@ class _Flow(NamedTuple):
 
 
 class Timeline:
-    """The exchanges that are in progress. The caller passes all times in ascending order."""
+    """Simulates the concurrent exchanges between the server and the device processes.
+
+    Times are in seconds. The caller must never pass a time that is earlier than a previous one.
+    """
 
     def __init__(self, fleet: Fleet) -> None:
         server = fleet.network.server_link()
@@ -108,7 +112,7 @@ class Timeline:
     def next_replies(self, until: float) -> tuple[float, list[Process]]:
         """Run until the next replies arrive, and return their time and processes.
 
-        If none arrives by `until`, the result is that time without processes.
+        If no reply arrives by `until`, the result is `until` and an empty list.
         """
         arrived: list[Process] = []
         while True:
@@ -133,39 +137,51 @@ class Timeline:
                 until = now  # collect only the replies that arrive at the same time
 
     def activities(self, now: float) -> dict[Process, Activity]:
-        """The progress of all exchanges, once `next_replies` has run until `now`."""
+        """Return the progress of all exchanges. Call `next_replies` up to `now` first."""
         activities = {}
+        # These exchanges have left the server's link, and wait for their next stage.
         for time, process, stage in self._events:
             if stage == _ARRIVED:
-                link_end = time - self._channel(process, _UP).delay_s
-                activities[process] = self._transferring(process, _UP, now, link_end)
+                device_link_end = time - self._channel(process, _UP).delay_s
+                activities[process] = self._transferring(process, _UP, now, device_link_end)
                 continue
             exchange = self.exchanges[process]
-            link_end = time - exchange.compute_s - self._channel(process, _DOWN).delay_s
-            if now < link_end:
-                activities[process] = self._transferring(process, _DOWN, now, link_end)
+            device_link_end = time - exchange.compute_s - self._channel(process, _DOWN).delay_s
+            if now < device_link_end:
+                activities[process] = self._transferring(process, _DOWN, now, device_link_end)
             else:
                 activities[process] = Activity(exchange.reply_bytes, is_computing=True)
 
+        # These exchanges are still on the server's link.
         for direction, shared in enumerate(self._shared):
             served = shared.served_at(now)
-            for served_at_end, process, link_end in shared.flows:
-                on_server_link = served_at_end - served if shared.next_end < math.inf else math.inf
+            for served_at_end, process, device_link_end in shared.flows:
+                is_stalled = shared.next_end == math.inf
+                on_server_link = math.inf if is_stalled else served_at_end - served
                 activities[process] = self._transferring(
-                    process, direction, now, link_end, on_server_link
+                    process, direction, now, device_link_end, on_server_link
                 )
         return activities
 
     def _transferring(
-        self, process: Process, direction: int, now: float, link_end: float, at_least: float = 0.0
+        self,
+        process: Process,
+        direction: int,
+        now: float,
+        device_link_end: float,
+        at_least: float = 0.0,
     ) -> Activity:
-        """The activity of a process whose own link carries its message until `link_end`."""
-        if link_end == math.inf:
+        """Return the activity of a process that is transferring a message.
+
+        The process's own link finishes the message at `device_link_end`. `at_least` is the number
+        of bytes that the server's link has yet to carry.
+        """
+        if device_link_end == math.inf:
             return Activity(math.inf)
         channel = self._channel(process, direction)
         remaining = at_least
         if channel.capacity.bytes_per_s < math.inf:  # an unlimited link waits only for outages
-            remaining = max(channel.carried(now, link_end), at_least)
+            remaining = max(channel.carried(now, device_link_end), at_least)
         if direction == _DOWN:
             remaining += self.exchanges[process].reply_bytes
         return Activity(remaining)
@@ -185,7 +201,9 @@ class Timeline:
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]
         for shared, (time, served, flows) in zip(self._shared, state["shared"], strict=True):
-            shared.flows = [_Flow(end, tuple(ids), link_end) for end, ids, link_end in flows]
+            shared.flows = [
+                _Flow(end, tuple(ids), device_link_end) for end, ids, device_link_end in flows
+            ]
             shared.resume(time, served)
 
     def _channel(self, process: Process, direction: int) -> Channel:
@@ -212,7 +230,13 @@ class Timeline:
 
 
 class _SharedChannel:
-    """One direction of the server's link, which all transfers share equally (processor sharing)."""
+    """One direction of the server's link, which all transfers share equally.
+
+    This model is known as processor sharing. All transfers progress at the same rate, so one
+    counter suffices: `served` is the number of bytes that a transfer would have received by `time`
+    if it had been active whenever the link was in use. A transfer of `size` bytes ends once
+    `served` has grown by `size`. `next_end` is the time at which the next transfer ends.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
@@ -220,7 +244,7 @@ class _SharedChannel:
         self.resume(time=0.0, served=0.0)
 
     def resume(self, time: float, served: float) -> None:
-        """Continue at `time`, by which a transfer that began at 0 would have `served` bytes."""
+        """Set `time` and `served`, and recompute `next_end` from the current transfers."""
         self.time = time
         self.served = served
         self.next_end = math.inf
