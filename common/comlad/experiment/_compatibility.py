@@ -47,10 +47,14 @@ class Setup(NamedTuple):
 
 
 class Condition(NamedTuple):
-    """A property of a run: its name in messages, and its test.
+    """A property that a run may have.
 
-    `setting` is the key of the error if the condition comes first in a conflict. It is needed only
-    if the name does not start with "[table] key".
+    Attributes:
+        name: The text that describes the property in messages.
+        applies: Returns a true value if a run has the property.
+        setting: The `ConfigError.key` that is reported if this condition is the first of a
+            conflict. It may be empty if `name` starts with "[table] key", from which the key is
+            then derived.
     """
 
     name: str
@@ -96,7 +100,7 @@ def _targets_messages(setup: Setup) -> bool:
 
 
 def _has_unlimited_counts(setup: Setup) -> bool:
-    """Return True if attackers are expected, and no setting limits the counts that they report."""
+    """Return True if attackers are expected, and devices may report any sample count."""
     devices = setup.devices
     are_self_reported = is_on_devices(setup.problem) or isinstance(setup.problem, External)
     is_limited = devices.samples is not None or devices.cap is not None
@@ -109,7 +113,7 @@ def _is_builtin_without_clipping(setup: Setup) -> bool:
 
 
 def _is_like_marina(setup: Setup) -> bool:
-    """Return True if each update builds on the previous round, or some rounds are uncompressed."""
+    """Return True if the estimator builds on the last aggregate, or has uncompressed rounds."""
     is_full_round = True
     is_first_update = False
     estimator = setup.estimator
@@ -144,8 +148,8 @@ _HONEST_SPLIT = Condition(
 _SAMPLE_WEIGHTS = Condition(
     '[problem] weights = "samples"', lambda run: weights_by_samples(run.problem)
 )
-# Privacy uses allowlists, so a new component is refused until it has been reviewed. A custom
-# problem is checked later, once its objective exists.
+# The next two conditions use allowlists, so that a new component is refused with privacy until it
+# has been reviewed. A custom problem is checked later, once its objective exists.
 _PROBLEM_WITHOUT_CLIPPING = Condition(
     "a problem without per-sample gradient clipping",
     _is_builtin_without_clipping,
@@ -275,7 +279,7 @@ _OWN_LOOP = "the script runs its own training loop"
 _PRIVATE_ESTIMATOR_NAMES = ", ".join(PRIVATE_ESTIMATORS)
 _PRIVATE_PROBLEM_NAMES = ", ".join(PRIVATE_PROBLEMS)
 
-# Each pair of conditions has a text of the form "REASON; FIX".
+# The three tables below map a pair of conditions to a text of the form "REASON; FIX".
 _IMPOSSIBLE = {
     (_SHARED_SUBSETS, _SCRIPTS): "a script has only its own data; remove [coding]",
     (_AUDIT, _SCRIPTS): "the server cannot recompute a script's update; "

@@ -74,7 +74,8 @@ class Experiment:
     privacy: Privacy | None = None
     attack_options: AttackOptions = field(default_factory=AttackOptions)  # shared by all kinds
     network: Network | None = None
-    # The dotted keys that a preset, [audit] or coding.load has set, by source; only for messages.
+    # Maps a preset, [audit] or coding.load to the dotted keys whose defaults it has set. This is
+    # used only in messages.
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -178,7 +179,7 @@ class Experiment:
         return warnings
 
     def weighting(self, stated: Mapping[int, int]) -> Weighting:
-        """The aggregation weights for the sample counts that devices report, by device ID."""
+        """Return the aggregation weights; `stated` maps device IDs to reported sample counts."""
         devices = self.devices
         is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
@@ -191,7 +192,8 @@ class Experiment:
         """Load the data, and split it into one subset per device according to `split_among`."""
         problem = self.problem
         devices = self.devices
-        # In this case, no honest device would ever train on the subsets of the attackers.
+        # If the attackers keep fixed subsets, no honest device ever trains on those subsets. The
+        # data may then be split among the honest devices only, and the attackers get copies.
         attackers_keep_subsets = (
             self.keeps_subsets and devices.byzantine_count > 0 and not devices.redraw
         )
@@ -210,21 +212,21 @@ class Experiment:
         if devices.wait_budget is None:
             return
 
-        others = devices.participants - 1
+        other_devices = devices.participants - 1
         f = devices.tolerated_per_round
-        if devices.missing == "fault":
+        if devices.missing == "fault":  # the missing device counts as one of the f faults
             f = max(f - 1, 0)
-        if others == 0:
+        if other_devices == 0:
             cause = "a round has only one device"
-        elif devices.required_replies > others:
+        elif devices.required_replies > other_devices:
             cause = f"the quorum is {devices.required_replies}"
         elif len(set(devices.always_await)) == devices.count:
             cause = "always_await lists all devices"
         elif devices.max_staleness:
             return  # cached updates stand in for the missing replies
-        elif others <= 2 * f:
+        elif other_devices <= 2 * f:
             cause = f"f = {f} requires {2 * f + 1} replies"
-        elif shortfall := self.aggregator.shortfall(others, f):
+        elif shortfall := self.aggregator.shortfall(other_devices, f):
             cause = shortfall
         else:
             return

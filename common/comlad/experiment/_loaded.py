@@ -18,15 +18,25 @@ Hooks = Iterable[RoundHook]
 
 @dataclass(frozen=True)
 class Loaded:
-    """An experiment and its data, validated against each other."""
+    """An experiment and its data, validated against each other.
 
-    experiment: Experiment  # including all defaults that depend on the data
-    data: Data  # of all devices; without training data if devices hold their own
-    objective: Objective  # over all data; over the test data if the server has no other
-    evaluated: Objective  # over the samples on which the model is evaluated
-    device_data: Arrays = field(default_factory=dict)  # the samples that `with_device_data` loads
-    device_source: str = ""  # the path pattern from which it read them
-    reporting: Mapping[int, Arrays] = field(default_factory=dict)  # held-out samples, by device id
+    Attributes:
+        experiment: The settings, including all defaults that depend on the data.
+        data: The data of all devices. It has no training samples if devices hold their own.
+        objective: The objective over all training data, or over the test data if there is no other.
+        evaluated: The objective over the samples on which the model is evaluated.
+        device_data: The devices' own samples, if `with_device_data` has loaded them.
+        device_source: The path pattern from which `device_data` was read.
+        reporting: Maps the id of each device that reports metrics to its held-out samples.
+    """
+
+    experiment: Experiment
+    data: Data
+    objective: Objective
+    evaluated: Objective
+    device_data: Arrays = field(default_factory=dict)
+    device_source: str = ""
+    reporting: Mapping[int, Arrays] = field(default_factory=dict)
 
     def with_buffers(self, buffers: Vector | None) -> "Loaded":
         """The same run, with objectives that use these buffers; None keeps the initial ones."""
@@ -51,7 +61,10 @@ class Loaded:
 
 
 class Feature:
-    """The points at which a feature can act, in the order of a run. By default it does nothing."""
+    """The base class of optional features. Each method is a point at which a feature can act.
+
+    The methods are listed in the order in which a run calls them, and do nothing by default.
+    """
 
     def __init__(self, run: Loaded) -> None:
         self.run = run
@@ -63,7 +76,7 @@ class Feature:
         return ()
 
     def resolved(self) -> dict[str, Any]:
-        """The fields of the experiment whose defaults depend on the data."""
+        """Return new values for the experiment's fields whose defaults depend on the data."""
         return {}
 
     def check(self) -> None:

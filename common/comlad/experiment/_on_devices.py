@@ -101,12 +101,13 @@ def with_device_data(
 
 
 def _without_empty_subsets(arrays: Arrays) -> Arrays:
-    """Give each device without samples a copy of the first one, so minibatches can be drawn."""
+    """Give each empty subset a copy of the first sample, so that minibatches can be drawn."""
     sizes = arrays["sizes"].astype(np.int64)
     if sizes.min() > 0:
         return arrays
 
-    positions = np.cumsum(sizes)[sizes == 0]
+    subset_ends = np.cumsum(sizes)
+    positions = subset_ends[sizes == 0]
     filled = dict(arrays)
     for name in ("features", "labels"):
         first_sample = arrays[name][0]

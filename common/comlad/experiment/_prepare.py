@@ -72,7 +72,8 @@ def prepare(experiment: Experiment) -> Prepared:
         experiment.check_compatibility(has_buffers=True)
     _check_custom_components(experiment, objective)
     if experiment.start_from is not None:
-        read_start(experiment.start_from, objective.dimension)  # not kept: it may be large
+        # Only validate the model here. It may be large, so it is read again when needed.
+        read_start(experiment.start_from, objective.dimension)
 
     prepared = Prepared(experiment, data, objective, evaluated)
     prepared.check_features()
@@ -90,7 +91,7 @@ def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -
 
 
 def _resolved_components(experiment: Experiment, objective: Objective) -> dict[str, Any]:
-    """The fields `compressor`, `estimator` and `step`, checked and with their defaults."""
+    """Check the compressor, estimator and step, and return them with defaults, by field name."""
     with error_context("[downlink]"):
         experiment.downlink.check(objective.dimension, objective.dtype)
     with error_context("[compressor]"):
@@ -115,7 +116,7 @@ def _resolved_components(experiment: Experiment, objective: Objective) -> dict[s
 def _resolved_evaluation(
     experiment: Experiment, problem: Problem, data: Data, objective: Objective
 ) -> tuple[Evaluation, Objective]:
-    """[evaluation] with its defaults, and the objective on the samples that it evaluates."""
+    """Return [evaluation] with its defaults, and the objective over the evaluated samples."""
     evaluation = experiment.evaluation.resolved(objective)
     distinct = data.without_copies()  # the loss counts each sample once
     whole = objective if distinct is data else problem.objective(distinct)
@@ -153,7 +154,8 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
     builtin = COMPRESSORS.builtin.values()
     if any(type(stage) not in builtin for stage in chain_stages(compressor)):
         _check_compressor_bytes(compressor, width, dtype)
-    # The compatibility table covers the codes that require equality.
+    # A code that only needs devices to send equal vectors is checked by the compatibility table.
+    # Other codes need a linear compressor.
     if isinstance(coding, DecodableCoding) and coding.requires != "equality":
         _check_linear(compressor, parts=width // objective.dimension)
     return compressor
@@ -167,7 +169,8 @@ def _bounds(compressor: Compressor, width: int, batch_fraction: float | None) ->
         stage.delta(width) is None and stage.alpha(width) is not None for stage in bounded_stages
     )
 
-    # A custom second stage without bounds is trusted, just as it would be on its own.
+    # If a custom second stage states no bounds, the bounds of the first stage are used. The custom
+    # stage is trusted, just as it would be on its own.
     source = compressor if len(bounded_stages) == len(stages) else stages[0]
     bounds = source if isinstance(source, HasErrorBounds) else None
     has_common_mask = mask_scope(compressor) == "round"
@@ -187,7 +190,10 @@ def _kinds(compressor: Compressor) -> str:
 
 
 def _check_linear(compressor: Compressor, parts: int) -> None:
-    """Raise ConfigError unless a linear code with `parts` real parts survives the compressor."""
+    """Raise ConfigError unless a linear gradient code can be decoded after this compressor.
+
+    `parts` is the number of real values per model coordinate: 2 for a complex-valued code.
+    """
     if preserved_structure(compressor) != "linearity":
         requirement = "must be linear for this gradient code"
         hint = (
@@ -224,14 +230,21 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
 
 
 def _require_both(component: object, method: str, used: str, when: str = "in most runs") -> None:
-    """Raise ConfigError if a subclass overrides `method`, but the run calls `used` instead."""
+    """Raise ConfigError if a subclass overrides `method`, but not `used`.
+
+    The run calls `used` in place of `method`, so the override would be silently ignored. `when`
+    tells the user in which runs that happens.
+    """
     if replaces_only(type(component), method, used):
         message = f"{type(component).__name__} overrides {method} but not {used}, which is called"
         raise ConfigError(f"{message} instead {when}; override both", code="missing")
 
 
 def _check_state(estimator: Estimator, objective: Objective, width: int) -> None:
-    """Run one round to detect undeclared state, which would be neither kept nor restored."""
+    """Raise ConfigError if a custom estimator keeps more state than it declares.
+
+    Undeclared state would be neither saved nor restored, so one trial round is run to detect it.
+    """
     vector = np.ones(width, objective.dtype)
     local = LocalGradient(np.ones(objective.dimension, objective.dtype), vector)
     residual, device_state = estimator.residual(*estimator.update(local, {}))

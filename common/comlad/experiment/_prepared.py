@@ -76,7 +76,7 @@ class Prepared(Loaded):
         stage = self.method.local
         if not isinstance(stage, ScriptUpdate):
             return self.experiment.start_from is None
-        if not stage.scripts:  # as on a real server
+        if not stage.scripts:  # a real server cannot see the scripts' weights
             return False
         for script in stage.scripts.values():
             if script.initial is None or (script.initial != self.initial_model()).any():
@@ -89,8 +89,8 @@ class Prepared(Loaded):
         network = self.experiment.network
         if network is None:
             return None
-        models = 2 if experiment.estimator.uses_last_model else 1
-        gradients = models * experiment.subsets_per_device
+        models_per_step = 2 if experiment.estimator.uses_last_model else 1
+        gradients = models_per_step * experiment.subsets_per_device
         computers = network.computers(experiment.devices.count, experiment.seed)
         return Fleet(network, computers, experiment.seed, gradients, experiment.local.steps)
 
@@ -170,7 +170,8 @@ class Prepared(Loaded):
         """The subsets whose data these devices need: all that they can be assigned."""
         count = self.experiment.devices.count
         needs_all = reassigns_subsets(self.experiment) or not self.data.train
-        if needs_all or not hasattr(self.objective, "scales"):  # isinstance of a Protocol is slow
+        # Only a `ScaledObjective` can be split. `hasattr` is faster than a Protocol check.
+        if needs_all or not hasattr(self.objective, "scales"):
             return range(count)
         subsets = possible_subsets(self.experiment.coding, devices, count)
         return range(count) if len(subsets) == count else tuple(subsets.tolist())
@@ -210,7 +211,11 @@ class Prepared(Loaded):
         return lines
 
     def check_weights(self) -> list[str]:
-        """Return warnings about the weights; raises ConfigError if attackers may hold half."""
+        """Return the warnings about the sample weights.
+
+        Raises:
+            ConfigError: The attackers may hold half of the total weight.
+        """
         weighting = self.experiment.weighting(self.samples)
         aggregation = self.experiment.aggregator
         weighting.check(aggregation, "[devices] tolerate")
@@ -222,7 +227,7 @@ class Prepared(Loaded):
             feature.check()
 
     def check_device_data(self) -> None:
-        """Raise ConfigError if the devices lack the data or the ledgers to run on this machine."""
+        """Raise ConfigError if the devices cannot run on this machine, as for lack of data."""
         for feature in self.features:
             feature.check_local_devices()
 
@@ -255,14 +260,14 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     )
     compressors = device.possible_compressors
     aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
-    mask = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
+    masked_by = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
 
     is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
     return Method(
         local=device.local,
         estimator=estimator,
         compressor=device.compressor,
-        downlink=DownlinkStage(experiment.downlink, seed, mask),
+        downlink=DownlinkStage(experiment.downlink, seed, masked_by),
         aggregator=aggregator,
         optimizer=optimizer,
         seed=seed,
@@ -283,7 +288,7 @@ def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -
     is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
         subsets = np.setdiff1d(subsets, list(experiment.byzantine))
-        # With local training, the estimates are not those of a gradient.
+        # With local training, the server's estimates are not gradients, so they are not compared.
         if estimates is not None and not experiment.local.trains:
             states = [estimates.states.get(device, {}) for device in subsets.tolist()]
             vectors = [state.get(ESTIMATE) for state in states]

@@ -24,7 +24,7 @@ _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
 
 
 class UserSettings(NamedTuple):
-    """The user's settings: all tables as written, and three of them parsed."""
+    """The user's settings: all `tables` as written, and three of them also in parsed form."""
 
     tables: Table
     devices: Devices
@@ -37,7 +37,7 @@ class UserSettings(NamedTuple):
 
     @property
     def sends_model_changes(self) -> bool:
-        """True if an update is a model difference; plain steps divide that by their rate."""
+        """True if an update is a model difference, rather than a gradient or a sum of them."""
         return self.uses_scripts or self.local.optimizer is not None
 
 
@@ -64,7 +64,8 @@ class FedAvg:
     def defaults(self, settings: UserSettings) -> Table:
         rate = 1.0 if settings.sends_model_changes else settings.local.learning_rate
         coding = settings.tables.get("coding", {})
-        keeps_subsets = coding.items() <= _FIXED_SUBSETS.items()  # no key differs from these
+        # The comparison of items is a subset test: the user set no key to a different value.
+        keeps_subsets = coding.items() <= _FIXED_SUBSETS.items()
         is_weighted = keeps_subsets and isinstance(settings.problem, SampleData | External)
         return {
             "problem": {"weights": "samples"} if is_weighted else {},
@@ -179,7 +180,8 @@ class RobustLowBandwidth:
         method = {
             "estimator": {"kind": "ef14", "decay": decay, "into": "model"},
             "compressor": stages,
-            # Only about keep / (1 − decay) of a steady change is sent; the rate compensates.
+            # Error feedback sends only about keep / (1 − decay) of a steady change, so the learning
+            # rate is raised by the inverse of that share.
             "step": {"learning_rate": max(1.0, round((1 - decay) / keep, 1))},
         }
         return _with_common_defaults(self, settings, method)
@@ -258,7 +260,11 @@ def _with_common_defaults(
 def _downlink_defaults(
     preset: DiLoCo | SparseLoCo | RobustLowBandwidth, settings: UserSettings, step: Table
 ) -> Table:
-    """The defaults of [downlink]; `step` has those of [step], and is empty unless it is SGD."""
+    """Return the defaults of [downlink].
+
+    `step` holds the defaults of [step]. It is empty if the user chose an optimizer other than SGD,
+    which is assumed to have momentum.
+    """
     downlink = settings.tables.get("downlink", {})
     if any(key in downlink for key in ("bits", "dtype", "delta")):
         return {}
@@ -273,7 +279,7 @@ def _downlink_defaults(
 
 
 def _sgd_step(settings: UserSettings, step: Table) -> Table:
-    """The defaults of [step], unless the user has chosen a different server optimizer."""
+    """Return `step`, or no defaults if the user has chosen a server optimizer other than SGD."""
     kind = settings.tables.get("step", {}).get("kind", "sgd")
     return step if kind == "sgd" else {}
 
@@ -281,7 +287,11 @@ def _sgd_step(settings: UserSettings, step: Table) -> Table:
 def _sparse_stages(
     preset: SparseLoCo | RobustLowBandwidth, sparsifier: Table, quantizer: Table
 ) -> list[Table]:
-    """The stages of a compressor that sends `bits_per_parameter`."""
+    """Return the tables of the compressor's stages, with `keep` set to meet the bit budget.
+
+    The sparsifier keeps as many coordinates as fit into `preset.bits_per_parameter`. The quantizer
+    follows only if values have fewer than 16 bits.
+    """
     size = preset.bits_per_parameter
     bits = preset.bits
     decay = preset.decay or 0

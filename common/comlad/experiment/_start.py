@@ -14,7 +14,8 @@ from comlad.config import read_toml
 from comlad.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices
 from comlad.errors import ConfigError, listed
 
-# In standard deviations. A different held-out split of the same data shifts the scales by less.
+# The largest accepted difference between two runs' feature scales, in standard deviations. A
+# different held-out split of the same data shifts the scales by less than this.
 _MAX_SHIFT = 0.25
 
 
@@ -109,7 +110,9 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         difference = f"the columns {listed(saved.columns)}, in this order"
     elif saved.class_values.tolist() != encoding.class_values.tolist():
         difference = f"the classes {listed(saved.classes or ['none'])}, in this order"
-    elif _differ(saved.scales, encoding.scales) or _differ(saved.label_scale, encoding.label_scale):
+    elif _scales_differ(saved.scales, encoding.scales) or _scales_differ(
+        saved.label_scale, encoding.label_scale
+    ):
         difference = "different means and standard deviations"
     else:
         return []
@@ -119,7 +122,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     ]
 
 
-def _differ(saved: Scales | None, current: Scales | None) -> bool:
+def _scales_differ(saved: Scales | None, current: Scales | None) -> bool:
     """Return True if a mean or a standard deviation has shifted by more than `_MAX_SHIFT`."""
     if saved is None and current is None:
         return False

@@ -17,12 +17,18 @@ from comlad.problems import PredictingObjective, Pretrained, recalls
 from comlad.rounds import ServerState
 from comlad.runs import Metrics, Totals, metrics_to_json, model_sha256, staleness_advice
 
-# The thresholds of the warnings about the final model.
-_MAX_GAP = 0.1  # between accuracy and balanced accuracy
-_ABOVE_CHANCE = 1.1  # the lowest balanced accuracy, as a multiple of chance level
-_MAX_PEAK = 3  # the highest loss during a run, as a multiple of the initial loss
-_MAX_REBOUND = 0.25  # of the loss, relative to its minimum and to its drop until then
-_MAX_SUCCESS = 0.5  # the highest attack success rate
+# The final model gets a warning if it crosses one of these thresholds.
+# The amount by which accuracy may exceed balanced accuracy.
+_MAX_ACCURACY_GAP = 0.1
+# The lowest balanced accuracy, as a multiple of chance level.
+_MIN_MULTIPLE_OF_CHANCE = 1.1
+# The highest loss during a run, as a multiple of the initial loss.
+_MAX_LOSS_PEAK = 3
+# How far the loss may rise again after its minimum. This is a fraction of the minimum itself, or of
+# the drop from the initial loss to the minimum, whichever is larger.
+_MAX_LOSS_REBOUND = 0.25
+# The highest share of triggered samples that may get a backdoor's target class.
+_MAX_ATTACK_SUCCESS_RATE = 0.5
 
 
 def summarize(
@@ -39,7 +45,7 @@ def summarize(
         result["simulated_seconds"] = totals.simulated_seconds
     if method.state.is_stateful:
         result["memory"] = _state_size(method)
-    # As configured: the server cannot know what a device actually did.
+    # These are the configured Byzantine devices. The server cannot know which really attacked.
     if not experiment.devices.redraw:
         result["configured_byzantine"] = sorted(experiment.byzantine)
     if totals.skipped:
@@ -48,7 +54,7 @@ def summarize(
         result["skipped"]["warm_up"] = totals.warm_up
     result.update(_device_summary(method, totals))
 
-    # With redrawn tasks, the other devices compute on a straggler's data.
+    # With redrawn tasks, other devices also train on a straggler's data, so no warning is needed.
     if getattr(experiment.coding, "tasks", None) != "redrawn":
         warnings = _staleness_warnings(totals, experiment.devices)
         if warnings:
@@ -80,7 +86,7 @@ def _model_summary(
 
 
 def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
-    """The keys about individual devices, unless they are empty."""
+    """Return the summary's keys about individual devices, leaving out the empty ones."""
     lost = [] if method.state.is_recoverable else totals.recovered
     optional = {
         "lost_states": {str(device): times for device, times in enumerate(lost) if times},
@@ -131,7 +137,7 @@ def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> d
             warnings += _recall_warnings(run, recall, final)
 
     rate = final.get("attack_success_rate")
-    if rate is not None and rate > _MAX_SUCCESS:
+    if rate is not None and rate > _MAX_ATTACK_SUCCESS_RATE:
         warnings.append(f"the backdoor's target is predicted for {rate:.0%} of triggered samples")
 
     result: dict[str, Any] = {}
@@ -145,11 +151,11 @@ def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> d
 def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
     """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
     lowest, highest = totals.loss_range or (end, end)
-    if lowest < 0:  # multiples of such a loss mean nothing
+    if lowest < 0:  # the thresholds are multiples of the loss, so they require a positive loss
         return ""
-    if highest > _MAX_PEAK * start:
+    if highest > _MAX_LOSS_PEAK * start:
         return f"the loss exploded from {start:.3g} to {highest:.3g} before it fell to {end:.3g}"
-    if end - lowest > _MAX_REBOUND * max(lowest, start - lowest):
+    if end - lowest > _MAX_LOSS_REBOUND * max(lowest, start - lowest):
         return f"the loss fell to {lowest:.3g}, but rose again to {end:.3g}"
     return ""
 
@@ -175,7 +181,7 @@ def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -
     balanced = sum(recall.values()) / len(recall)
     missed = listed([name for name, share in recall.items() if share == 0])
 
-    if accuracy - balanced > _MAX_GAP:
+    if accuracy - balanced > _MAX_ACCURACY_GAP:
         worst = min(recall, key=lambda name: recall[name])
         remedy = 'set [problem] class_weights = "balanced"'
         if getattr(run.experiment.problem, "class_weights", None):
@@ -186,7 +192,7 @@ def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -
         )
     elif missed:
         yield f"recall is 0 for class {missed}"
-    elif balanced < _ABOVE_CHANCE / len(classes):
+    elif balanced < _MIN_MULTIPLE_OF_CHANCE / len(classes):
         yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
 
     untested = listed([name for name in classes if name not in recall])
@@ -212,35 +218,35 @@ def _remedies(run: Loaded) -> str:
 
 
 def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
-    """Warn about stragglers that counted in fewer than half of the steps, and name the fix."""
-    rare = totals.rarely_counted()
+    """Warn about stragglers whose updates were used in fewer than half of the server's steps."""
+    rarely_used = totals.rarely_counted()
     needed = totals.needed_staleness
     warnings = []
 
-    stale = [device for device in rare if needed[device] > devices.max_staleness]
+    stale = [device for device in rarely_used if needed[device] > devices.max_staleness]
     if stale:
         advice = staleness_advice(max(needed[i] for i in stale), devices.max_staleness)
-        warnings.append(f"{_share(stale, totals)}: {advice}")
+        warnings.append(f"{_describe_usage(stale, totals)}: {advice}")
 
-    unheard = []
-    for device in rare:
+    silent = []
+    for device in rarely_used:
         has_not_replied = totals.replies["missing"][device] > 0 or device in totals.pending
         if has_not_replied and needed[device] == 0:
-            unheard.append(device)
-    # Over a real network, the server explains the replies that it has not received.
-    if unheard and totals.simulated_seconds is not None:
+            silent.append(device)
+    # This warning is only for simulated time. On a real network, the server logs missing replies.
+    if silent and totals.simulated_seconds is not None:
         key = "deadline_s" if devices.grace_factor is None else "grace"
         if devices.wait_budget is not None:
             key = f"wait_budget or {key}"
         warnings.append(
-            f"{_share(unheard, totals)}: the replies were too slow or absent during "
+            f"{_describe_usage(silent, totals)}: the replies were too slow or absent during "
             f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} to "
             "wait for them, or check the speeds and absences in [network]"
         )
     return warnings
 
 
-def _share(devices: list[int], totals: Totals) -> str:
+def _describe_usage(devices: list[int], totals: Totals) -> str:
     """Describe in how many rounds the updates of these devices were used."""
     most = max(totals.counted[i] for i in devices)
     steps = totals.rounds - totals.skipped

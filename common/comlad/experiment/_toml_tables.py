@@ -42,7 +42,8 @@ from comlad.rounds import AttackOptions
 from comlad.runs import Evaluation
 from comlad.steps import STEPS
 
-# The tables with a `kind`: their registry, and the default kind (None if it is required).
+# Maps each table that has a `kind` to its registry and its default kind. The default is None if the
+# user must choose one.
 _COMPONENTS: dict[str, tuple[Registry[Any], str | None]] = {
     "problem": (PROBLEMS, None),
     "coding": (CODINGS, "cyclic"),
@@ -53,6 +54,7 @@ _COMPONENTS: dict[str, tuple[Registry[Any], str | None]] = {
     "step": (STEPS, "sgd"),
     "preset": (PRESETS, None),
 }
+# Maps each table without a `kind` to the dataclass that holds its settings.
 _SETTINGS: dict[str, Any] = {
     "devices": Devices,
     "sampling": Sampling,
@@ -118,7 +120,11 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
 
 
 def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -> Table:
-    """Apply `table.key=value` assignments. A new `kind` drops the parameters that it lacks."""
+    """Return a copy of `tables` with the `table.key=value` assignments applied.
+
+    If an assignment changes a table's `kind`, the parameters of the old kind that the new kind does
+    not have are removed.
+    """
     tables = deepcopy(tables)
     assignments = list(assignments)
     final_values = dict(parse_assignment(assignment) for assignment in assignments)
@@ -140,7 +146,10 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
 
 
 def replaces_table(name: str, keys: Collection[str]) -> bool:
-    """Return True if an override with these keys selects a component: a kind, or a program."""
+    """Return True if setting these keys in the table `name` selects a different component.
+
+    That is the case for `kind`, and for the `command` of an external attack.
+    """
     return "kind" in keys or (name == "attack" and "command" in keys)
 
 
@@ -234,7 +243,8 @@ def fixed_settings(experiment: Experiment) -> Table:
 
     for key in _CHANGEABLE_DEVICE_KEYS:
         tables["devices"].pop(key, None)
-    # If rounds are skipped, the replies that a round requires affect the model.
+    # If the run skips rounds, `quorum` and `always_await` decide which rounds are skipped. They
+    # then affect the model, and must not change.
     if not experiment.devices.skips_rounds:
         tables["devices"].pop("quorum", None)
     if not (experiment.devices.skips_rounds and experiment.devices.always_await):
@@ -243,10 +253,11 @@ def fixed_settings(experiment: Experiment) -> Table:
 
 
 def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> Table:
-    """Return `after`, with the f of `before` if the change removed all Byzantine devices.
+    """Return `after`, with `devices.tolerate` added if a change removed all Byzantine devices.
 
-    The aggregator then stays the same, so the run shows its cost without an attack. An f that is
-    too large for the new number of devices is dropped.
+    The number f of attackers that the aggregator assumes defaults to the number of Byzantine
+    devices. Keeping the f of `before` leaves the aggregator unchanged, so that the run shows its
+    cost without an attack. An f that is too large for the new number of devices is not kept.
     """
     old = before.get("devices")
     new = after.get("devices")
@@ -308,7 +319,7 @@ def _read_experiment(document: Mapping[str, Any], directory: PurePath | None) ->
 
 
 def _read_tables(tables: Table, directory: PurePath | None) -> dict[str, Any]:
-    """The fields of `Experiment` that come from tables. The order decides which error is raised."""
+    """Read the tables into fields of `Experiment`. The order decides which error comes first."""
     values = {}
     for name in ("devices", "aggregator", "problem", "coding", "estimator", "compressor"):
         values[name] = _read_table(tables, name)
@@ -347,7 +358,7 @@ def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
 def _misplaced_key_error(
     dotted_key: str, tables: Mapping[str, Any], directory: PurePath | None
 ) -> ConfigError | None:
-    """The error that says where an unknown key belongs; None if no other table or kind has it."""
+    """Return an error that says where an unknown key belongs, or None if it belongs nowhere."""
     table_name, _, key = dotted_key.rpartition(".")
     places = _tables_with(dotted_key, tables, directory)
     if not places or f"[{table_name}]" in places.values():
@@ -370,7 +381,10 @@ def _misplaced_key_error(
 def _tables_with(
     dotted_key: str, tables: Mapping[str, Any], directory: PurePath | None
 ) -> dict[str, str]:
-    """Describe the tables that accept a misplaced key, by name; only its own table if that does."""
+    """Map the name of each table that accepts a misplaced key to a description of that place.
+
+    If the key's own table accepts it, possibly with a different kind, only that table is returned.
+    """
     table_name, _, key = dotted_key.rpartition(".")
     places = {}
     if key in _field_names(_TopLevelKeys):
@@ -439,7 +453,7 @@ def _read_table(tables: Mapping[str, Any], name: str) -> Any:
             return read_fields(_SETTINGS[name], table, name=name)
         if name == "aggregator":
             return Aggregation.from_table(table)
-        without_directories(table)  # raises if two plug-in files have the same name
+        without_directories(table)  # only a check: two plug-in files must not have the same name
         registry, default_kind = _COMPONENTS[name]
         if default_kind is not None:
             table = {"kind": default_kind} | table
@@ -456,7 +470,7 @@ def _read_stage(number: int, table: object) -> Compressor:
 def _read_attack(
     tables: Mapping[str, Any], values: Mapping[str, Any], directory: PurePath | None
 ) -> tuple[Attack | ExternalAttack | None, AttackOptions]:
-    """Read [attack]; some of its parameters follow from the `values` of the other tables."""
+    """Read [attack]. Some defaults of an attack come from `values`, the tables read so far."""
     if "attack" not in tables:
         return None, AttackOptions()
     if "command" in tables["attack"]:

@@ -15,10 +15,12 @@ from comlad.experiment._prepared import Prepared
 from comlad.experiment._start import encoding_warnings, start_warnings
 from comlad.rng import RandomStream, run_generator
 
-# Warn if a run expects at least this many rounds that sample more than f attackers.
+# A run gets a warning if the expected number of rounds that sample more than f attackers reaches
+# this value.
 _MAX_UNSAFE_ROUNDS = 0.01
-# The test for sparse updates: its number of coordinates, and the share that must survive.
+# `_sparsity_warnings` tests the aggregator on vectors with this many coordinates.
 _TEST_WIDTH = 500
+# It warns if less than this share of the sent coordinates is nonzero in the aggregate.
 _MIN_SURVIVING_SHARE = 0.1
 
 
@@ -72,7 +74,7 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
             f"than {f} of them, which no aggregator withstands; increase per_round, or set "
             "devices.max_staleness to aggregate the latest update of every device"
         )
-    else:  # one reason to increase per_round is enough
+    else:  # these warnings would only repeat the advice to increase per_round
         yield from _silence_warnings(experiment)
 
     is_robust = aggregator.uses_f or 'preset "robust-low-bandwidth"' in experiment.filled_in
@@ -138,7 +140,10 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
 
 
 def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
-    """Test the aggregator on identical gradients with an independent mask per device."""
+    """Warn if a coordinate-wise aggregator would discard most randomly sparsified values.
+
+    The aggregator is tested on identical gradients with an independent mask per device.
+    """
     experiment = prepared.experiment
     first = chain_stages(experiment.compressor)[0]
     estimator = experiment.estimator

@@ -1,4 +1,4 @@
-"""Set up [audit]: its defaults, its warnings, the commitments, and the auditor."""
+"""Set up [audit]: resolve its defaults, warn about risks, and install its round hooks."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -142,5 +142,6 @@ def reassigns_subsets(experiment: Experiment) -> bool:
         return False
     if type(coding) is not Cyclic or coding.load > 1:
         return False
-    # A weight belongs to a device. Omniscient attackers need the other devices' subsets.
+    # Reassignment is impossible in two cases. Sample weights belong to devices, not to subsets. And
+    # with `permutation = "own"`, omniscient attackers could not tell which subsets were moved.
     return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

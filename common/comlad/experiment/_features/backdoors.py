@@ -11,7 +11,8 @@ from comlad.experiment._features.device_data import can_evaluate
 from comlad.experiment._loaded import Feature
 from comlad.method import Method
 
-# A brightness of 1 is still visible in normalized images, whose pixels reach about 3.
+# A trigger has a brightness of at most 1, so it is nearly invisible in images whose pixels exceed
+# this value. The pixels of normalized images reach about 3.
 _MAX_PIXEL = 10
 
 

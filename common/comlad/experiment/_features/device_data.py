@@ -54,7 +54,10 @@ class DeviceData(Feature):
 
 
 class HeldOutEvaluator:
-    """Implements `SiteEvaluator` with the samples that devices hold out, by device id."""
+    """A `SiteEvaluator` that measures models on the samples that devices hold out.
+
+    `held_out` maps device ids to their samples. Only every `every`-th round is evaluated.
+    """
 
     def __init__(self, problem: Problem, held_out: Mapping[int, Arrays], every: int) -> None:
         assert is_on_devices(problem)
@@ -78,7 +81,8 @@ class HeldOutEvaluator:
             return {}
         objective = self._objectives[device].with_buffers(buffers)
         metrics = dict(objective.evaluate(model.astype(objective.dtype, copy=False)))
-        metrics["loss"] = metrics.pop("held_out_loss", metrics["loss"])  # without a regularizer
+        # Prefer the held-out loss, which does not include the regularizer.
+        metrics["loss"] = metrics.pop("held_out_loss", metrics["loss"])
         return metrics
 
 
@@ -88,7 +92,13 @@ def can_evaluate(problem: Problem) -> bool:
 
 
 def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
-    """The completed problem, its data, and the data for the server's objective."""
+    """Load the data that the server has.
+
+    Returns:
+        The problem, with any feature scales that are now known; the run's data; and the data from
+            which the server builds its objective. The last two differ only if devices hold their
+            own data, in which case the server's objective is built from the test set.
+    """
     problem = experiment.problem
     count = experiment.devices.count
     if not is_on_devices(problem):

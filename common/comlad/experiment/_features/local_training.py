@@ -13,7 +13,8 @@ from comlad.experiment._loaded import Feature
 from comlad.method import Method
 from comlad.steps import Sgd
 
-# These drop the outliers of each coordinate. Among sparse vectors, every nonzero is an outlier.
+# These aggregators drop the outliers of each coordinate. Among sparse vectors, most values of a
+# coordinate are zero, so every nonzero value is an outlier.
 COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 _USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 
@@ -36,13 +37,14 @@ class LocalSteps(Feature):
 
 
 def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
-    """Compare the server's step with the average of the local models."""
+    """Warn if the server's step is much longer or shorter than averaging the local models."""
     local = experiment.local
     step = experiment.step
     if not isinstance(step, Sgd):
         return
 
-    # Plain local steps divide the model difference by their rate.
+    # The server learning rate that averages the local models. Plain local steps send the model
+    # difference divided by their learning rate, whereas an optimizer sends the difference itself.
     averaging_rate = local.learning_rate or 1.0
     factor = step.learning_rate / averaging_rate
     averages_senders = isinstance(experiment.aggregator.rule, MeanOfSenders)

@@ -36,7 +36,8 @@ class TrainingScripts(Feature):
 class _SampleCounts(RoundHook):
     """Reads the sample count at the end of each reply. A device's first count is its weight.
 
-    Other devices state their count when they join, but a script knows it only when it sends.
+    Other devices report their count when they join, but a script knows its count only once it has
+    trained.
     """
 
     name = "samples"

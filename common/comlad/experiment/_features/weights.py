@@ -30,7 +30,7 @@ class SampleWeights(Feature):
 
 
 def sample_counts(run: Loaded) -> dict[int, int]:
-    """The sample count of each device, if counts are weights and the data is on this machine."""
+    """Map device ids to sample counts; empty unless counts are weights and known locally."""
     if not weights_by_samples(run.experiment.problem):
         return {}
     sizes = run.all_data.train.get("sizes", ())
