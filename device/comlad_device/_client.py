@@ -63,7 +63,9 @@ from comlad_device.script import ScriptProcess
 
 logger = logging.getLogger(__name__)
 
-_CONFIRM_S = 30.0  # how long a process that has the final model tries to reach the server again
+# A process that already has the final model tries for this long to reach the server again, to
+# confirm that it has received the model.
+_CONFIRM_TIMEOUT_S = 30.0
 _STATE_IS_LOST = (
     "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
     "earlier process saved that state, restart with the same --state directory"
@@ -71,7 +73,7 @@ _STATE_IS_LOST = (
 
 
 class _Joined(NamedTuple):
-    """The result of joining a run, which a stream that resumes a round uses again."""
+    """The result of joining a run. It is reused when a new stream resumes a round."""
 
     decoder: RoundDecoder
     group: DeviceGroup
@@ -93,6 +95,7 @@ class Client:
         attack: The devices' attack; None if they are honest.
         secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
             round. Without it, all devices of this process always attack.
+        attack_options: The settings that all attacks share, such as their schedule.
         keys: The directory with the TLS keys; None disables TLS.
         connect_timeout_s: How long the server may be unreachable; None keeps trying forever.
         connector: Creates the `Connector` from `server`, `keys` and `connect_timeout_s`.
@@ -102,6 +105,8 @@ class Client:
         state: Where the devices' states are saved; see `open_state_files`.
         ledger: Records the spent privacy budget. With a ledger, only protected runs are joined.
         simulates_privacy: Allow local data in a run whose noise is derived from the seed.
+        datasets: Downloads and caches the dataset.
+        slowdown: Emulates slower hardware.
         final: The request for the final model; None if this process does not need the model.
         script: The training script that computes the updates and receives the final model.
     """
@@ -135,10 +140,11 @@ class Client:
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
-    _protected: DeviceGroup | None = None  # caches its last reply, so resending costs no privacy
+    # With a ledger, the group is kept. It caches its last reply, so resending costs no privacy.
+    _protected_group: DeviceGroup | None = None
     _history: StateHistory = field(default_factory=StateHistory)
     _files: StateFiles | None = None
-    _has_loaded: bool = False  # true after the first attempt to load this run's state files
+    _has_loaded_states: bool = False  # true after the first attempt to load this run's state files
     _committed: CommittedStates | None = None  # only if audits need the devices' states
 
     async def run(self) -> int:
@@ -188,13 +194,14 @@ class Client:
 
     def _handle_rpc_error(self, error: grpc.aio.AioRpcError, connector: Connector) -> None:
         """Prepare the next attempt, or raise ServerRefusedError if retrying cannot help."""
-        # The stream that occupies the devices may be this host's own, from before an outage.
+        # The server may still hold this process's own stream from before an outage. A refusal
+        # because the devices are taken is therefore worth retrying.
         is_occupied = error.code() == grpc.StatusCode.ALREADY_EXISTS
         if not is_transient(error) and not is_occupied:
             raise ServerRefusedError(f"{error.code().name}: {error.details()}") from error
 
         if self.final is not None and self.final.rounds is not None:
-            connector.limit_wait(_CONFIRM_S)
+            connector.limit_wait(_CONFIRM_TIMEOUT_S)
 
         reason = str(error.details())
         if is_occupied:
@@ -236,7 +243,7 @@ class Client:
                     await self._pending.discard()
                     if self.final is not None:
                         self.final.training_continues()
-                case None:  # a chunk of a Round, so the server has the last reply
+                case None:  # a chunk of the next Round, so the last reply is no longer needed
                     await self._pending.discard()
                     done, total = decoder.progress
                     if download is None:
@@ -249,7 +256,7 @@ class Client:
                 case pb.Rejection(round=round, reason=reason, status=status):
                     fields = {"round": round, "reason": reason}
                     logger.warning("round %d: %s", round, reason, extra=fields)
-                    if status == Status.ABORTED:
+                    if status == Status.ABORTED:  # the server does not recognize the state
                         self._history = StateHistory()
                         raise _UnknownStateError(reason)
                 case pb.FinalModel() if self.final is not None:
@@ -261,6 +268,7 @@ class Client:
             del event  # the next model can reuse this one's memory
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
+        """Compute and send the reply to one round."""
         group = joined.group.of_slots(assignment.slots)
         states = await self._states_before(stream, group, assignment)
         if states is None:
@@ -290,7 +298,11 @@ class Client:
     async def _resume(
         self, stream: TrainStream, connector: Connector, joined: _Joined, offer: pb.Resume
     ) -> None:
-        """Send Ready with the part of the round that this process has, and continue its reply."""
+        """Continue an interrupted round on a new stream.
+
+        Ready tells the server how much of the Round this process has. If the process had begun its
+        reply, it then sends the rest, from the offset in the server's `offer`.
+        """
         has_reply = self._pending.plan_id == offer.plan_id
         resume = joined.decoder.incomplete
         if has_reply or self._assignment is not None:
@@ -324,9 +336,9 @@ class Client:
 
         group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
         if self.ledger is not None:
-            if self._protected is None:
-                self._protected = protected_group(welcome, group, arrays, self.ledger)
-            group = self._protected
+            if self._protected_group is None:
+                self._protected_group = protected_group(welcome, group, arrays, self.ledger)
+            group = self._protected_group
         await self._attach_script(welcome, group)
 
         claims = self._complete_claims(own_data.claims(welcome, arrays), welcome, group)
@@ -341,7 +353,7 @@ class Client:
             arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
 
-        if not self._has_loaded:
+        if not self._has_loaded_states:
             self._load_states(self._last_welcome or run)
         if self.reports:
             group = _with_evaluator(group, welcome, own_data)
@@ -374,7 +386,7 @@ class Client:
 
         run = _run_identity(welcome)
         if run != self._last_welcome:
-            self._begin(run)
+            self._begin_run(run)
         self.devices = welcome.devices
         return welcome
 
@@ -417,14 +429,14 @@ class Client:
         await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
         stage.scripts[device] = self.script
 
-    def _begin(self, run: Welcome) -> None:
+    def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
         self._last_welcome = run
         self._history = StateHistory()
         self._own_data = None
         self._arithmetic = None
         self._model = None
-        self._protected = None
+        self._protected_group = None
         self._close_files()
 
         self._committed = None
@@ -433,7 +445,7 @@ class Client:
 
     def _load_states(self, run: Welcome) -> None:
         """Continue from the states that an earlier process has saved, if any."""
-        self._has_loaded = True
+        self._has_loaded_states = True
         self._files = open_state_files(self.state, self.server, run)
         if self._files is not None:
             self._history = self._files.load()
@@ -442,14 +454,14 @@ class Client:
         if self._files is not None:
             self._files.close()
         self._files = None
-        self._has_loaded = False
+        self._has_loaded_states = False
 
     async def _states_before(
         self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
     ) -> DeviceStates | None:
         """Return the devices' states before a round, fetching lost states from the server.
 
-        Returns None if the round closes before the download.
+        The result is None if the round closes before a lost state has been downloaded.
         """
         states, lost = self._history.states_before(assignment, group.devices, group.method.state)
         if not lost:
@@ -509,7 +521,10 @@ class Client:
 
 
 def _run_identity(welcome: Welcome) -> Welcome:
-    """Blank the settings of a Welcome that may change when its run is resumed."""
+    """Return the Welcome without the settings that may change when its run is resumed.
+
+    Two Welcome messages belong to the same run if these results are equal.
+    """
     # With [privacy], the number of rounds determines the noise, so it must not change.
     rounds = welcome.rounds if welcome.privacy else 0
     return replace(welcome, rounds=rounds, evaluation_every=1)

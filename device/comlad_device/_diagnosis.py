@@ -51,7 +51,10 @@ class Failure(NamedTuple):
 
 
 def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) -> Failure | None:
-    """Explain why connecting to HOST:PORT fails; None if it works. This may take seconds."""
+    """Explain why connecting to HOST:PORT fails, or return None if it works.
+
+    The call blocks, possibly for several seconds.
+    """
     failure = _try_addresses(server, keys, proxy)
     if failure is None or proxy is None:
         return failure
@@ -101,6 +104,7 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
     failures = []
     for address in dict.fromkeys(addresses):
         failure = _try_handshake(partial(connect, address), context, keys)
+        # A certificate problem shows that the server was reached, so other addresses cannot help.
         if failure is None or failure.cause >= Cause.DATES:
             return failure
         place = "" if address == host else f" at {address}"
@@ -111,6 +115,7 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
 
 
 def _try_handshake(connect: _Connect, context: ssl.SSLContext, keys: Keys | None) -> Failure | None:
+    """Try a TLS handshake, and return why it fails or None if nothing is wrong."""
     try:
         # Try twice, because the server may have been shutting down during the first attempt.
         is_rejected = all(_first_byte(connect, context) == b"" for _ in range(2))
@@ -157,7 +162,9 @@ def _tls_context(keys: Keys | None) -> ssl.SSLContext:
 
 
 def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
-    # In TLS 1.3, the handshake completes before the server checks the client's certificate.
+    """Complete a handshake and read one byte; b"" means that the server closed the connection."""
+    # A read is needed, because in TLS 1.3 the handshake completes before the server checks the
+    # client's certificate.
     with connect() as plain, context.wrap_socket(plain, server_hostname=SERVER_NAME) as secure:
         return secure.recv(1)
 

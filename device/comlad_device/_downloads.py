@@ -1,8 +1,8 @@
 """A device's downloads: the dataset, which is cached on disk, and the final model of a run.
 
-A cache file is named after the dataset's SHA-256 and size, and contains its first bytes or all of
-them. Processes that download the same dataset write the same bytes to the same positions, so they
-need no lock. No file is trusted: the digest is verified on every load.
+A cache file is named after the dataset's SHA-256 and size. It contains the whole dataset, or the
+beginning of it after an interrupted download. Processes that download the same dataset write the
+same bytes to the same positions, so they need no lock. The digest is verified on every load.
 """
 
 import asyncio
@@ -28,8 +28,9 @@ from comlad_device._rpc import TrainStream, fetch_dataset
 
 logger = logging.getLogger(__name__)
 
-# Twice the largest protobuf message. Each file counts as at least 1 MiB, which bounds their number.
+# The size limit of the cache, which is twice the size of the largest protobuf message.
 _MAX_CACHE_BYTES = 2**32
+# Each file counts as at least this large, which limits the number of files.
 _MIN_FILE_BYTES = 2**20
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-(?P<size>[0-9]+)")
@@ -197,7 +198,8 @@ class FinalModelRequest:
         self.directory = directory
         self._report = b""
         self._reported: pb.FinalModel | None = None  # the offer that `_report` confirms
-        self.rounds: int | None = None  # of the run; None until the model has been received
+        # The run's number of rounds. It is None until the final model has been received.
+        self.rounds: int | None = None
         self._download = Datasets(what="final model")  # survives a reconnection
         if directory is None:
             return
@@ -225,7 +227,8 @@ class FinalModelRequest:
                 None, self._save_and_evaluate, offer.rounds, arrays, welcome, local
             )
             await show_work(stream, evaluation)
-            self._report = await evaluation  # even if the stream has ended, for the next one
+            # Wait even if the stream has ended, so that the next stream can send the report.
+            self._report = await evaluation
             self._reported = offer
         self.rounds = offer.rounds
         await stream.write([self._report])

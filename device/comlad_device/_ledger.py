@@ -6,6 +6,9 @@ within one disk sector and a write never touches a different run's line.
 
 To avoid a disk sync in every round, some rounds are reserved in advance. Unused reservations are
 released unless the process is killed.
+
+Spending is measured in Gaussian differential privacy. A run of T rounds with the noise multiplier σ
+costs µ² = T/σ². These costs add up over runs, and the total is converted to ε at a given δ.
 """
 
 import json
@@ -26,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 _LINE_BYTES = 256
 # A tolerance for rounding in T/σ², so that a run can spend exactly the whole budget.
-_ROUNDING = 1e-12
-_AHEAD = 0.05  # the largest fraction of a run that is reserved in advance
+_BUDGET_TOLERANCE = 1e-12
+_MAX_RESERVED_FRACTION = 0.05  # the largest fraction of a run that is reserved in advance
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +59,14 @@ class Entry(Validated):
 class Ledger:
     """A ledger file, locked until it is closed or the process exits.
 
-    The constructor and all methods that write raise ConfigError if the file is unusable.
-    `max_epsilon` and `delta` are the budget for all runs. The experiment's δ is ignored, because
-    the server chooses it.
+    Args:
+        path: The ledger file, which is created if it does not exist.
+        max_epsilon: The largest ε that all runs together may spend.
+        delta: The δ at which ε is computed. The experiment's δ is ignored, because the server
+            chooses it.
+
+    Raises:
+        ConfigError: The file is unusable. All methods that write can raise this too.
     """
 
     def __init__(self, path: Path, max_epsilon: float, delta: float) -> None:
@@ -66,10 +74,10 @@ class Ledger:
         self.max_epsilon = max_epsilon
         self.delta = delta
         self._path = path
-        self._budget = mu_of(max_epsilon, delta) ** 2 * (1 + _ROUNDING)
-        self._current: int | None = None  # the line of the current run
-        self._planned = 0  # the planned number of rounds of the current run
-        self._ahead = 0  # rounds reserved on disk but not yet counted in `_entries`
+        self._max_mu_squared = mu_of(max_epsilon, delta) ** 2 * (1 + _BUDGET_TOLERANCE)
+        self._current_line: int | None = None  # the line of the current run
+        self._planned_rounds = 0  # the planned number of rounds of the current run
+        self._reserved_rounds = 0  # rounds that are reserved on disk, but not used yet
 
         flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
         with self._writing(), ExitStack() as on_error:
@@ -94,9 +102,9 @@ class Ledger:
 
     def settle(self) -> None:
         """Release the unused reserved rounds, if the file is writable."""
-        if self._current is not None and self._ahead:
+        if self._current_line is not None and self._reserved_rounds:
             with suppress(ConfigError):
-                self._write(self._current, self._entries[self._current])
+                self._write(self._current_line, self._entries[self._current_line])
 
     @property
     def epsilon(self) -> float:
@@ -120,7 +128,7 @@ class Ledger:
         remaining_rounds = max(rounds - run.rounds, 1)
         needed = replace(run, rounds=remaining_rounds).mu_squared
         total = self._spent + needed
-        if total > self._budget:
+        if total > self._max_mu_squared:
             raise ConfigError(
                 f"this run needs epsilon = {self._epsilon(needed):.4g}, and {self.epsilon:.4g} is "
                 f"already spent; the total of {self._epsilon(total):.4g} at delta = {self.delta:g} "
@@ -129,14 +137,14 @@ class Ledger:
             )
 
         self._write(line, run)
-        self._current = line
-        self._planned = rounds
+        self._current_line = line
+        self._planned_rounds = rounds
 
     def spend(self) -> int:
         """Record one more round and return the round count; raise ConfigError if over budget."""
-        assert self._current is not None
-        run = self._entries[self._current]
-        if self._spent + 1 / run.noise**2 > self._budget:
+        assert self._current_line is not None
+        run = self._entries[self._current_line]
+        if self._spent + 1 / run.noise**2 > self._max_mu_squared:
             raise ConfigError(
                 f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
                 f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}",
@@ -144,32 +152,39 @@ class Ledger:
             )
 
         run = replace(run, rounds=run.rounds + 1)
-        if self._ahead:
+        if self._reserved_rounds:
             self._check_file()
-            self._entries[self._current] = run
-            self._ahead -= 1
+            self._entries[self._current_line] = run
+            self._reserved_rounds -= 1
         else:
-            self._write(self._current, run, ahead=self._rounds_to_reserve(run))
+            self._write(self._current_line, run, ahead=self._rounds_to_reserve(run))
         return run.rounds
 
     def _rounds_to_reserve(self, run: Entry) -> int:
-        """How many rounds to reserve; `run` includes a new round that `_spent` does not yet."""
-        remaining = self._planned - run.rounds
-        affordable = (self._budget - self._spent) * run.noise**2 - 1
+        """Return the number of rounds to reserve in advance.
+
+        `run` already includes the round that is being spent, whereas `_spent` does not.
+        """
+        remaining = self._planned_rounds - run.rounds
+        # The rounds that the budget allows after the current one.
+        affordable = (self._max_mu_squared - self._spent) * run.noise**2 - 1
         # A crash forfeits the reservation, so reserve only budget that this run does not need.
         spare = affordable - remaining
-        reserved = int(min(_AHEAD * self._planned, remaining, spare))
+        reserved = int(min(_MAX_RESERVED_FRACTION * self._planned_rounds, remaining, spare))
         return max(reserved, 0)
 
     def finish(self) -> None:
         """Mark the current run as finished, so that repeating the experiment starts a new run."""
-        if self._current is not None:
-            self._write(self._current, replace(self._entries[self._current], finished=True))
-            self._current = None
+        if self._current_line is not None:
+            self._write(
+                self._current_line, replace(self._entries[self._current_line], finished=True)
+            )
+            self._current_line = None
         logger.info("privacy: spent epsilon = %.4g of %g", self.epsilon, self.max_epsilon)
 
     @property
     def _spent(self) -> float:
+        """The total µ² of all runs."""
         return math.fsum(entry.mu_squared for entry in self._entries)
 
     def _epsilon(self, mu_squared: float) -> float:
@@ -189,7 +204,7 @@ class Ledger:
 
     def _write(self, line: int, entry: Entry, ahead: int = 0) -> None:
         """Overwrite or append a line, with `ahead` additional rounds reserved on disk."""
-        self._ahead = 0  # if the write fails, assume that nothing is reserved
+        self._reserved_rounds = 0  # if the write fails, assume that nothing is reserved
         data = replace(entry, rounds=entry.rounds + ahead).line()
         assert len(data) == _LINE_BYTES
 
@@ -205,7 +220,7 @@ class Ledger:
             self._entries[line] = entry
         else:
             self._entries.append(entry)
-        self._ahead = ahead
+        self._reserved_rounds = ahead
 
     def _check_file(self) -> None:
         with self._writing():

@@ -1,6 +1,7 @@
 """Load the devices' local data from --data.
 
-Apart from updates and reports, `OwnData.claims` is all that devices reveal about this data.
+Apart from their updates and metric reports, devices reveal only the statistics that
+`OwnData.claims` returns.
 """
 
 import logging
@@ -89,7 +90,7 @@ class OwnData:
             self._unscaled = {}
 
     def claims(self, welcome: Welcome, arrays: Arrays) -> ReadyClaims:
-        """The statistics of the training data `arrays` that the experiment or --report needs."""
+        """Return the sample counts and scales of `arrays` that the server needs in Ready."""
         problem = welcome.problem
         devices = list(welcome.devices)
         claims = ReadyClaims()

@@ -17,7 +17,11 @@ _Clock = Callable[[], float]
 def within_budget(
     assignment: Assignment, local: LocalUpdate, most: int, clock: _Clock = time.monotonic
 ) -> Assignment:
-    """Limit each device to `most` steps, and to an equal share of its process's budget."""
+    """Return the assignment with local steps that stop when `local.budget_s` is used up.
+
+    Each device takes at most `most` steps, and gets an equal share of its process's time budget.
+    Without a budget, the assignment is returned unchanged.
+    """
     settings = local.settings
     if settings.budget_s is None:
         return assignment

@@ -20,9 +20,12 @@ _Payloads = Sequence[Payload | None]
 
 
 class Computed(NamedTuple):
-    """The payload of each participating device, and the encoded Report that precedes them.
+    """The result of a process's computation in one round.
 
-    A process that `declines` has no payloads, and tells the server not to wait for any.
+    Attributes:
+        payloads: The payload of each participating device.
+        report: The encoded Report that is sent before the payloads, or empty.
+        declines: True if the process sends no update, and the server should not wait for one.
     """
 
     payloads: _Payloads = ()
@@ -30,8 +33,8 @@ class Computed(NamedTuple):
     declines: bool = False
 
 
-# A computation runs in a thread if the previous one of its kind took longer than this. The process
-# can then tell the server that it is working, and reconnect in the meantime.
+# A computation runs in a thread if the previous one took longer than this. The process can then
+# tell the server that it is working, and reconnect in the meantime.
 _LONG_COMPUTATION_S = 0.5
 _WORKING_S = 10.0  # the interval between Working messages
 
@@ -58,7 +61,9 @@ class PendingReply:
 
     def __init__(self) -> None:
         self._reply: _StartedReply | None = None
-        self._seconds: dict[bool, float] = {}  # of the last computation, by `full_round`
+        # The duration of the last computation. Rounds that use all samples (`full_round`) take
+        # longer, so they are timed separately.
+        self._last_duration_s: dict[bool, float] = {}
 
     @property
     def plan_id(self) -> int | None:
@@ -68,10 +73,14 @@ class PendingReply:
     def start(
         self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
     ) -> None:
-        """Start a reply after `discard`. If it `may_block`, it always runs in a thread."""
+        """Begin to compute a reply. Any earlier reply must have been discarded.
+
+        A short computation runs at once on the event loop. It runs in a thread instead if the
+        previous one was slow, or if `may_block` is set.
+        """
         loop = asyncio.get_running_loop()
         is_full = assignment.full_round
-        previous_seconds = self._seconds.get(is_full, math.inf)
+        previous_seconds = self._last_duration_s.get(is_full, math.inf)
         in_thread = may_block or previous_seconds > _LONG_COMPUTATION_S
 
         def timed() -> Computed:
@@ -80,7 +89,7 @@ class PendingReply:
             started = time.monotonic()
             result = compute()
             if result.payloads:  # an empty reply says nothing about the next computation
-                self._seconds[is_full] = time.monotonic() - started
+                self._last_duration_s[is_full] = time.monotonic() - started
             return result
 
         if in_thread:

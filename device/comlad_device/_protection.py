@@ -1,7 +1,8 @@
-"""Differential privacy against the server: secret noise, and a ledger entry for each release.
+"""Differential privacy against the server: add secret noise, and record each update's cost.
 
-The server is not trusted here. It chooses the Welcome and every Round, and sees whether the devices
-join and stay. No refusal may therefore depend on a record's values. The record count is public.
+The server is not trusted here. It chooses the Welcome and every Round, and it sees whether the
+devices join and stay. Whether a device refuses must therefore never depend on the values of its
+records (training samples). The number of records is public.
 """
 
 import logging
@@ -29,8 +30,8 @@ from comlad_device._ledger import Entry, Ledger
 
 logger = logging.getLogger(__name__)
 
-_BLOCK = 4096  # the number of Box-Muller pairs that are drawn at a time
-_DRAWS = 4  # the number of normal draws that are summed for each value of the noise
+_PAIRS_PER_BLOCK = 4096  # the number of Box-Muller pairs that are drawn at a time
+_DRAWS_PER_VALUE = 4  # the number of normal draws that are summed for each value of the noise
 
 
 def check_privacy(
@@ -38,7 +39,13 @@ def check_privacy(
 ) -> None:
     """Raise ConfigError unless the run's privacy is sound and matches the device's options.
 
-    `simulates` is --simulate-privacy, and `reports` is --report. An attacker protects no data.
+    Args:
+        welcome: The settings that the server has sent.
+        attack: The devices' attack, if any. Attackers have no data to protect, so they need no
+            ledger.
+        ledger: The ledger of --ledger, if any.
+        simulates: The value of --simulate-privacy.
+        reports: The value of --report.
     """
     privacy = welcome.privacy
     is_protected = privacy is not None and privacy.is_protected
@@ -69,9 +76,12 @@ def check_privacy(
 def protected_group(
     welcome: Welcome, group: DeviceGroup, arrays: Arrays, ledger: Ledger
 ) -> DeviceGroup:
-    """Enter a run in the ledger, and return a group that reads its records only through noise.
+    """Enter a run in the ledger, and return a group that adds secret noise to every update.
 
-    Raises ConfigError if δ is too large for the number of records, or the ledger refuses the run.
+    The returned group cannot compute anything else from its records.
+
+    Raises:
+        ConfigError: δ is too large for the number of records, or the ledger refuses the run.
     """
     privacy = welcome.privacy
     rounds = welcome.rounds
@@ -110,22 +120,23 @@ def protected_group(
 def secret_noise(count: int) -> NDArray[np.float64]:
     """Draw standard normal numbers from the system's cryptographic generator (Box-Muller).
 
-    Each is half the sum of four draws. A single draw can take so few floating-point values that it
-    could be separated from the number it is added to (Holohan and Braghin, arXiv 2107.10138).
+    Each number is the sum of four draws, divided by 2 to restore unit variance. A single draw has
+    so few possible floating-point values that an observer could separate it from the value to which
+    it was added (Holohan and Braghin, arXiv 2107.10138).
     """
     pairs = (count + 1) // 2
     noise = np.empty((2, pairs))
-    for start in range(0, pairs, _BLOCK):
-        block = noise[:, start : start + _BLOCK]
-        random_bytes = os.urandom(8 * _DRAWS * block.size)
-        bits = np.frombuffer(random_bytes, np.uint64).reshape(2, _DRAWS, -1)
+    for start in range(0, pairs, _PAIRS_PER_BLOCK):
+        block = noise[:, start : start + _PAIRS_PER_BLOCK]
+        random_bytes = os.urandom(8 * _DRAWS_PER_VALUE * block.size)
+        bits = np.frombuffer(random_bytes, np.uint64).reshape(2, _DRAWS_PER_VALUE, -1)
         uniform = (bits >> np.uint64(11)) * 2.0**-53  # the top 53 bits, as a float in [0, 1)
 
         radii = np.sqrt(-2 * np.log(1 - uniform[0]))
         angles = 2 * np.pi * uniform[1]
         block[0] = (radii * np.cos(angles)).sum(axis=0)
         block[1] = (radii * np.sin(angles)).sum(axis=0)
-    return noise.ravel()[:count] / math.sqrt(_DRAWS)
+    return noise.ravel()[:count] / math.sqrt(_DRAWS_PER_VALUE)
 
 
 @dataclass(eq=False, repr=False)
@@ -133,7 +144,7 @@ class _ProtectedMechanism:
     """A `Mechanism` that has sole access to the records, and ignores the server's random keys."""
 
     _group: DeviceGroup
-    _clips: NDArray[np.float64]
+    _clips: NDArray[np.float64]  # the clipping norm of each record; 0 for an ignored record
     _noise_std: float
     _ledger: Ledger
     _rounds: int
@@ -145,7 +156,8 @@ class _ProtectedMechanism:
         subsets = batch.subsets[:, 0]
         requested = subsets.tolist()
 
-        # One entry covers all devices of the process only if no record is in two vectors.
+        # The ledger charges one round for all devices of the process. That is correct only if no
+        # record contributes to two vectors.
         distinct_own_subsets = set(requested).intersection(self._group.devices)
         if len(distinct_own_subsets) < len(requested):
             shown = requested[:20]
@@ -173,7 +185,7 @@ class _ProtectedMechanism:
 
 
 class _WithoutRecords(Objective):
-    """The objective of a protected group: code that bypasses the mechanism fails."""
+    """Replaces the objective of a protected group, so that bypassing the noise is an error."""
 
     dimension = 0  # replaces the read-only property of `Objective`
 

@@ -1,6 +1,7 @@
 """Choose an HTTP proxy from the environment, and open a tunnel through it.
 
-gRPC can choose a proxy itself, but it would also proxy loopback, and does not report its choice.
+gRPC could choose a proxy itself, but it would also use the proxy for loopback addresses, and it
+does not report which proxy it chose.
 """
 
 import os
@@ -15,8 +16,8 @@ from comlad.config import is_loopback, split_address
 from comlad.errors import ConfigError
 
 # The first variable that is set wins. The order is gRPC's, followed by curl's uppercase names.
-_PROXIES = "grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY"
-_EXCEPTIONS = "no_grpc_proxy", "no_proxy", "NO_PROXY"
+_PROXY_VARIABLES = "grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY"
+_NO_PROXY_VARIABLES = "no_grpc_proxy", "no_proxy", "NO_PROXY"
 _MAX_RESPONSE_BYTES = 2**14
 
 
@@ -68,8 +69,8 @@ class Proxy:
 
 def proxy_for(server: str) -> Proxy | None:
     """The proxy for HOST:PORT; None for loopback, hosts in no_proxy, and non-http proxies."""
-    variable, url = _first_set(_PROXIES)
-    _, exceptions = _first_set(_EXCEPTIONS)
+    variable, url = _first_set(_PROXY_VARIABLES)
+    _, exceptions = _first_set(_NO_PROXY_VARIABLES)
     host = split_address(server)[0].lower()
     is_excepted = any(_matches(host, entry.strip()) for entry in exceptions.lower().split(","))
     if not url or is_loopback(server) or is_excepted:

@@ -36,7 +36,10 @@ _MAX_REMAINING_S = 1e9
 
 
 class TrainStream:
-    """The Train stream, as a context that raises the server's status if the stream ends."""
+    """The device's end of the Train stream, to be used with `async with`.
+
+    If the stream ends within the block, the block raises an AioRpcError with the server's status.
+    """
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
@@ -75,7 +78,8 @@ class TrainStream:
         """Wait for the end of the stream after Finished; the server counts the bytes until then.
 
         Some proxies, such as Traefik, withhold the end until the device has half-closed the stream.
-        An immediate half-close would race with the server's last count, which would then vary.
+        The device still waits briefly before it does so. An immediate half-close would race with
+        the server's final byte count, which would then differ from run to run.
         """
         await asyncio.wait([self.ended], timeout=_HALF_CLOSE_S)
         with suppress(grpc.aio.BaseError):  # the stream may end in the meantime
@@ -171,7 +175,14 @@ async def _fetch(
 
 
 class TransferLog:
-    """Logs the progress of a transfer of `total` bytes every 10 s, from the offset `done` on."""
+    """Logs the progress of a transfer every 10 seconds.
+
+    Args:
+        action: The description in the log line, such as "downloading the model".
+        total: The size of the transfer in bytes.
+        done: The number of bytes that were transferred before this attempt.
+        clock: Returns monotonic seconds.
+    """
 
     def __init__(
         self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic
@@ -182,16 +193,16 @@ class TransferLog:
         self._offset = done
         self.done = done
         self._started = clock()
-        self._logged = self._started
+        self._last_logged_s = self._started
 
     def advance(self, size: int) -> None:
         """Count `size` more bytes, and log a line if one is due."""
         self.done += size
         now = self._clock()
         is_in_progress = self._offset < self.done < self._total
-        if now - self._logged < _LOG_INTERVAL_S or not is_in_progress:
+        if now - self._last_logged_s < _LOG_INTERVAL_S or not is_in_progress:
             return
-        self._logged = now
+        self._last_logged_s = now
 
         rate = (self.done - self._offset) / (now - self._started)
         remaining_s = min((self._total - self.done) / rate, _MAX_REMAINING_S)

@@ -1,8 +1,8 @@
 """Save the devices' states to disk, so that a restarted process can continue.
 
-Each vector is written once, to its own file. `history.json` lists the files of each state, and is
-replaced after they are complete and before the reply is sent. Large vectors are then memory-mapped,
-so the states of earlier rounds use no memory.
+Each vector is written once, to its own file. `history.json` lists the files of each state. It is
+replaced after those files are complete, and before the reply is sent. Large vectors are then
+memory-mapped, so the states of earlier rounds use no memory.
 """
 
 import json
@@ -27,10 +27,10 @@ from comlad.wire import Welcome
 
 logger = logging.getLogger(__name__)
 
-_INDEX = "history.json"
+_INDEX_FILE = "history.json"
 # Only larger vectors are memory-mapped: each mapped file counts against the limit of open files.
 _MAPPED_BYTES = 2**22
-_NOT_SAVED = (
+_NOT_SAVED_WARNING = (
     "cannot save the devices' state (%s), so a restart would lose it; "
     "pass a writable directory with --state"
 )
@@ -64,7 +64,7 @@ def open_state_files(
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
         return StateFiles(Path(root, "comlad"), server + repr(run))
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        logger.warning(_NOT_SAVED, error)
+        logger.warning(_NOT_SAVED_WARNING, error)
         return None
 
 
@@ -89,7 +89,7 @@ class StateFiles:
 
     def load(self) -> StateHistory:
         """Load the saved history; return an empty one if it is missing or corrupt."""
-        path = self.directory / _INDEX
+        path = self.directory / _INDEX_FILE
         if path.exists():
             try:
                 return StateHistory.from_json(json.loads(path.read_bytes()), self._read)
@@ -98,7 +98,11 @@ class StateFiles:
         return StateHistory()
 
     def stored(self, before: DeviceStates, after: DeviceStates) -> DeviceStates:
-        """Write the states that a round changed, and return `after` backed by the files."""
+        """Write the states that a round changed, and return `after` with the saved vectors.
+
+        Large vectors in the result are memory-mapped. If a write fails, the remaining states are
+        returned as they are.
+        """
 
         def written(vectors: StateVectors) -> StateVectors:
             return {name: self._read(self._write(vector)) for name, vector in vectors.items()}
@@ -118,7 +122,7 @@ class StateFiles:
 
     def save(self, history: StateHistory) -> None:
         """Write a history, and delete the vectors that it no longer refers to."""
-        used = {_INDEX}
+        used = {_INDEX_FILE}
 
         def name_of(vector: NDArray[Any]) -> str:
             name = self._write(vector)
@@ -128,14 +132,15 @@ class StateFiles:
             return name
 
         try:
-            with replacing(self.directory / _INDEX) as file:
+            with replacing(self.directory / _INDEX_FILE) as file:
                 file.write(json.dumps(history.to_json(name_of)).encode())
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
-                logger.warning(_NOT_SAVED, error)
+                logger.warning(_NOT_SAVED_WARNING, error)
             self._has_failed = True
-            used.clear()  # an older history may contain rounds that the server has since repeated
+            # Delete the old history too: it may contain rounds that the server has since repeated.
+            used.clear()
         self._delete_unused(used)
 
     def _delete_unused(self, used: set[str]) -> None:

@@ -304,7 +304,7 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
             if options.command:
                 variables |= cleanup.enter_context(watchdog())
             script = ScriptProcess(options.command, variables)
-        _fill_in(options, script)
+        _fill_in_options(options, script)
         client = create(options)
         client.script = script
 
@@ -343,7 +343,7 @@ def _exit_status(error: Exception, *, has_started: bool) -> int:
     return 1
 
 
-def _fill_in(options: Namespace, script: ScriptProcess | None) -> None:
+def _fill_in_options(options: Namespace, script: ScriptProcess | None) -> None:
     """Take unset options from the arguments of `comlad.join`, and then from the environment."""
     if script is not None:
         _apply_defaults(options, script.join_options())
@@ -360,7 +360,8 @@ def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
     # --keys and --insecure exclude each other, so setting either one counts as setting both.
     has_security = bool(options.keys or options.insecure)
     for name, value in defaults.items():
-        # A timeout of 0 is kept, so that it is reported as an error later.
+        # Test for unset values explicitly. A timeout of 0 is also falsy, but must be kept so that
+        # it is reported as an error later.
         if value is None or value is False or value == "":
             continue
         if name in ("keys", "insecure"):

@@ -1,8 +1,10 @@
 """Connect and reconnect to the server with exponential backoff, logging why attempts fail.
 
-Each attempt uses a new channel, so the host name is resolved and the keys are read again. A
-certificate mismatch is fatal only if the process has never been admitted, because its options must
-then be wrong. After admission, the server has changed and may change back, so the process retries.
+Each attempt uses a new channel, so the host name is resolved and the keys are read again.
+
+A certificate mismatch is fatal only if the server has never admitted this process, because the
+process's options must then be wrong. After an admission, a mismatch means that the server has
+changed. It may change back, so the process keeps trying.
 """
 
 import asyncio
@@ -32,9 +34,9 @@ logger = logging.getLogger(__name__)
 # The backoff range. Jitter multiplies each pause by 1 to 2, so devices do not retry in lockstep.
 _FIRST_PAUSE_S = 0.2
 _LONGEST_PAUSE_S = 4.0
-_ABSENT_PAUSE_S = 0.5  # the longest pause while nothing listens, when retries cost nothing
+_ABSENT_PAUSE_S = 0.5  # the longest pause while nothing listens, since retries are then cheap
 _STABLE_S = 2.0  # a connection that lasts this long resets the backoff
-_REPEAT_S = 60.0  # the minimum interval between log lines about the same failure
+_LOG_INTERVAL_S = 60.0  # the minimum interval between log lines about the same failure
 
 # Rounds arrive in chunks, so the largest message is Welcome, with a key and an ID per device.
 _MAX_RECEIVED_BYTES = 2**24
@@ -51,7 +53,7 @@ _OPTIONS: list[tuple[str, Any]] = [
 
 _UNEXPLAINED = Failure(Cause.ROUTE, "the program at this address does not speak gRPC")
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
-_REPORT = f"/{_SERVICE.full_name}/ReportRetransmissions"
+_REPORT_METHOD = f"/{_SERVICE.full_name}/ReportRetransmissions"
 
 
 class ServerRefusedError(Exception):
@@ -64,7 +66,10 @@ class NoServerError(Exception):
 
 @dataclass
 class Connector:
-    """Opens successive channels to a server. The caller reports the outcome of each one."""
+    """Opens one channel after another to a server, with pauses between failed attempts.
+
+    The caller reports the outcome on each channel by calling `admitted` or `failed`.
+    """
 
     server: str
     keys: Path | None = None  # the directory with the TLS keys; None disables TLS
@@ -84,10 +89,11 @@ class Connector:
             self._options.append(("grpc.http_proxy", self._proxy.url))
             self._no_answer = f"no answer through {self._proxy}"
 
-        self._previous: dict[str, int] = {}  # a report's fields about the previous connection
+        # The byte counts of the previous connection, as fields of a retransmission report.
+        self._previous_connection: dict[str, int] = {}
         self._was_admitted = False  # on any channel so far
         self._is_admitted = False  # on the current channel
-        self._since = monotonic()  # the last change of `_is_admitted`
+        self._admission_changed_s = monotonic()  # when `_is_admitted` last changed
         self._pause_s = 0.0
         self._reason = self._no_answer  # why the latest attempt failed
         self._logged: dict[object, float] = {}  # when each kind of failure was last logged
@@ -104,7 +110,7 @@ class Connector:
         limit = self.connect_timeout_s
         remaining_s = limit
         if limit:
-            remaining_s = limit - (monotonic() - self._since)
+            remaining_s = limit - (monotonic() - self._admission_changed_s)
         try:
             async with asyncio.timeout(remaining_s):
                 channel = await self._connect()
@@ -119,12 +125,12 @@ class Connector:
         if not self._is_admitted:
             self._was_admitted = True
             self._is_admitted = True
-            self._since = monotonic()
+            self._admission_changed_s = monotonic()
             self._reason = self._no_answer
             self._logged = {}
 
     def limit_wait(self, seconds: float) -> None:
-        """Give up on an unreachable server after at most this long from now on."""
+        """Lower `connect_timeout_s` to `seconds`, unless it is already shorter."""
         self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
 
     def failed(self, reason: str, kind: object = None) -> None:
@@ -133,10 +139,10 @@ class Connector:
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
             logger.warning("connection to the server lost (%s); reconnecting", reason)
-            if monotonic() - self._since >= _STABLE_S:
+            if monotonic() - self._admission_changed_s >= _STABLE_S:
                 self._pause_s = 0.0
             self._is_admitted = False
-            self._since = monotonic()
+            self._admission_changed_s = monotonic()
         else:
             self._log(f"not admitted at {self.server} yet", reason, kind)
         self._lengthen_pause(_LONGEST_PAUSE_S)
@@ -186,7 +192,8 @@ class Connector:
 
     def _record(self, failure: Failure) -> None:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
-        if failure.cause < Cause.DATES:
+        is_unreachable = failure.cause < Cause.DATES
+        if is_unreachable:
             self._log(f"no server at {self.server} yet", failure.reason)
         elif failure.cause is Cause.DATES or self._was_admitted:
             self._log(f"not admitted at {self.server} yet", f"UNAUTHENTICATED: {failure.reason}")
@@ -198,7 +205,7 @@ class Connector:
         self._reason = reason
         now = monotonic()
         kind = kind or reason
-        if now - self._logged.get(kind, -math.inf) >= _REPEAT_S:
+        if now - self._logged.get(kind, -math.inf) >= _LOG_INTERVAL_S:
             self._logged[kind] = now
             logger.warning("%s: %s; trying again", state, reason, extra={"reason": reason})
 
@@ -225,18 +232,20 @@ class Connector:
             finally:
                 reporter.cancel()
                 counters = tcp.read()
-                self._previous["previous_sent"] = counters.sent
-                self._previous["previous_acknowledged"] = counters.acknowledged
+                self._previous_connection["previous_sent"] = counters.sent
+                self._previous_connection["previous_acknowledged"] = counters.acknowledged
 
     async def _report_retransmissions(self, channel: grpc.aio.Channel, tcp: TcpCounter) -> None:
         # Only this host's kernel knows how much of the uplink was lost.
         serialize = pb.ReportRetransmissionsRequest.SerializeToString
-        report: Any = channel.unary_unary(_REPORT, serialize)
+        report: Any = channel.unary_unary(_REPORT_METHOD, serialize)
         reported = pb.ReportRetransmissionsRequest()
         while tcp.is_remote:
             await asyncio.sleep(grpc_settings.RETRANSMISSIONS_S)
             retransmitted = tcp.read().retransmitted
-            claim = pb.ReportRetransmissionsRequest(bytes=retransmitted, **self._previous)
+            claim = pb.ReportRetransmissionsRequest(
+                bytes=retransmitted, **self._previous_connection
+            )
             if claim != reported:
                 with suppress(grpc.aio.AioRpcError):  # the stream fails as well
                     await report(claim)

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from comlad_device.cli import _fill_in
+from comlad_device.cli import _fill_in_options
 
 
 @pytest.mark.parametrize("seconds", [None, 0, 5])
@@ -16,6 +16,6 @@ def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> N
     script = Mock()
     script.join_options.return_value = {"connect_timeout": seconds, "insecure": False}
 
-    _fill_in(options, script)
+    _fill_in_options(options, script)
 
     assert options.connect_timeout == seconds

@@ -1,6 +1,7 @@
 """The local channel between a training script and the process that runs its device.
 
-Each message is a JSON object with an "event", followed by any vectors. The conversation is:
+Each message is a JSON header with an event name and fields, followed by any vectors. The two sides
+exchange these messages, in order:
 
     script   join      the arguments of `comlad.join`
     device   welcome   the layout of the model, and the facts about the run
@@ -25,7 +26,8 @@ from comlad.tensors import Array
 
 # The environment variable that tells a script where to connect: the result of `listen`.
 INVITATION = "COMLAD_CHANNEL"
-# A connection allocates the whole rest of a message for every read, so messages must be small.
+# `multiprocessing` allocates the whole rest of a message for every read, so vectors are sent in
+# pieces of this size.
 _PIECE_BYTES = 2**20
 
 

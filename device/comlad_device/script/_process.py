@@ -17,7 +17,7 @@ from comlad.problems import ExternalObjective
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 
-_GRACE_S = 5.0  # between SIGTERM and SIGKILL
+_GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
 
 
@@ -26,7 +26,10 @@ class ScriptError(ComladError):
 
 
 class ScriptProcess:
-    """Implements the `Script` of the local update stage with a process that calls `comlad.join`.
+    """Runs a training script that calls `comlad.join`; implements the `Script` protocol.
+
+    The script connects to this process with an invitation: the address and the key of a local
+    channel.
 
     Args:
         command: The script's command line. If it is empty, the script is the parent of this
@@ -49,7 +52,8 @@ class ScriptProcess:
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None
-        self._task: tuple[int, bytes] | None = None  # the latest round and its base model
+        # The number of the latest round, and the digest of the model that it started from.
+        self._task: tuple[int, bytes] | None = None
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
@@ -142,7 +146,11 @@ class ScriptProcess:
             raise ScriptError(f"the script exited with status {status} after the run")
 
     def stop(self, reason: str) -> None:
-        """End a script that this process has started; a parent raises an error with the reason."""
+        """End the script after a failure.
+
+        A script that this process started is terminated. A script that is the parent of this
+        process is sent the `reason`, and raises it as an error.
+        """
         if self._process is None:
             self._raise_in_script(reason)
             return
@@ -154,7 +162,10 @@ class ScriptProcess:
         self.terminate(getattr(signal, "SIGKILL", signal.SIGTERM))
 
     def terminate(self, number: int = signal.SIGTERM) -> None:
-        """Signal a script that this process has started, and its children if it leads a session."""
+        """Send a signal to the script, if this process started it and it is still running.
+
+        If the script was started in its own session, its children receive the signal too.
+        """
         if self._process is not None and self._process.returncode is None:
             with suppress(ProcessLookupError):
                 self._kill(self._process.pid, number)

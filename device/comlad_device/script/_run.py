@@ -137,7 +137,8 @@ class Run:
             self._final_metrics = {}
             raise StopIteration
 
-        # A half-precision model has rounded the weights. That error must not enter the update.
+        # Read the weights back, because a half-precision model has rounded them. The update is
+        # measured from the rounded weights, so that the rounding error is not part of it.
         start = tensors.read_into(layout.parameters, weights)
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
@@ -171,7 +172,7 @@ class Run:
             self._channel.send("error", reason=f"the script{where} {reason}")
 
     def _tensors(self) -> ModelTensors:
-        """The model's tensors; checked each time, because the script may unfreeze or add some."""
+        """Look up the model's tensors and check them again, since the script may change them."""
         tensors = ModelTensors(self._model, self._keep_local)
         tensors.check(self._layout)
         return tensors
@@ -197,7 +198,8 @@ class Round:
     """One round of a run. The model holds the global weights when the round begins.
 
     Attributes:
-        number: t, starting at 0. Numbers may be missing, or repeat after the server has restarted.
+        number: The round's index, starting at 0. A slow device may skip numbers, and numbers may
+            repeat after the server has restarted.
         is_open: True until `send` or `skip` is called.
     """
 
@@ -295,7 +297,8 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
 
     channel = ScriptChannel.connect(invitation)
     cleanup.callback(channel.close)
-    if hasattr(os, "register_at_fork"):  # otherwise workers keep a killed script's channel open
+    # Close the channel in forked workers, which would keep it open after the script is killed.
+    if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=channel.close)
     return channel
 
@@ -303,7 +306,8 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
 def _start_device(cleanup: ExitStack) -> str:
     """Start a comlad-device process, and return its invitation."""
     command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
-    # In a new session, Ctrl-C reaches only the script. The device exits with the channel.
+    # The device gets its own session, so that Ctrl-C reaches only the script. It exits when the
+    # channel closes.
     process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
     cleanup.callback(_wait_for_exit, process)
 

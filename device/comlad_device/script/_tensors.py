@@ -51,7 +51,7 @@ class ModelTensors:
         buffers: The names of the buffers, such as BatchNorm statistics.
         frozen: The names of the parameters that do not require gradients.
         local: The names that match `keep_local`, or are tied to a name that does.
-        shared: For each tensor that is sent, its names; several if it is tied.
+        shared: One list of names per tensor that is sent. A tied tensor has several names.
     """
 
     def __init__(self, model: Any, keep_local: Iterable[str]) -> None:
@@ -189,7 +189,12 @@ def _checked(name: object, value: Any) -> Any:
 
 
 def _matching(names: list[str], patterns: Iterable[str]) -> set[str]:
-    """The names that match a pattern. A misspelled pattern must not send a private tensor."""
+    """Return the names that match any of the patterns.
+
+    Raises:
+        ConfigError: A pattern matches nothing. A misspelled pattern would otherwise send a tensor
+            that was meant to stay private.
+    """
     if isinstance(patterns, str):
         patterns = [patterns]
 
