@@ -18,10 +18,12 @@ from comlad.runs import SiteReport, printable
 from comlad.wire import ReadyClaims
 from comlad_server._events import Event
 
-# With at least this many parameters, one gradient per process would delay the first round.
-_LARGE = 2**22
-# A fingerprint that takes less CPU time than this is cheaper than the switch to a thread.
-_QUICK_S = 0.001
+# From this number of parameters on, a fingerprint costs so much (one gradient) that computing one
+# for every process would delay the first round.
+_LARGE_MODEL_DIMENSION = 2**22
+# If the last fingerprint took less CPU time than this, the next one is computed on the event loop,
+# which is cheaper than switching to a thread.
+_MAX_INLINE_S = 0.001
 
 
 class _ClaimedBuild(NamedTuple):
@@ -30,7 +32,12 @@ class _ClaimedBuild(NamedTuple):
 
 
 class Claims:
-    """The latest sample counts and scales, and the metrics and builds not yet recorded."""
+    """Stores the values that devices report about themselves.
+
+    Sample counts and feature scales are kept until the device replaces them. Metric reports and
+    mismatched builds are kept until they are taken for a round record. A build is a device's
+    description of the software that it computes with.
+    """
 
     def __init__(self) -> None:
         self.samples: dict[int, int] = {}  # by device id
@@ -44,7 +51,7 @@ class Claims:
         self._checked_devices = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
-        """Record the counts and scales of a Ready message, which lists them by slot."""
+        """Record the counts and scales of a Ready message, which follow the order of `devices`."""
         for device in devices:
             self.samples.pop(device, None)
             self.held_out.pop(device, None)
@@ -56,7 +63,10 @@ class Claims:
                 self.scales[device] = scales
 
     def new_weight_warnings(self, coordinator: Coordinator, aggregation: Aggregation) -> list[str]:
-        """Warn about sample counts that give too much weight, if a new device has joined."""
+        """Return the new warnings about sample counts that give a device too much weight.
+
+        The counts are checked again only after a new device has joined.
+        """
         known_devices = len(coordinator.roster.samples)
         if known_devices <= self._checked_devices:
             return []
@@ -70,7 +80,11 @@ class Claims:
         return [warning for warning in self._weight_warnings if warning not in previous]
 
     def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
-        """Record the devices' build and whether it rounds differently; return True if new."""
+        """Record the devices' build, and whether its floating-point results differ from ours.
+
+        Returns:
+            True if this changes the record of any of the devices.
+        """
         claimed = _ClaimedBuild(build, differs)
         is_new = any(self._builds.get(device) != claimed for device in devices)
         self._builds |= dict.fromkeys(devices, claimed)
@@ -79,7 +93,11 @@ class Claims:
         return is_new
 
     def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
-        """Add reports by device id; if a device reports a round twice, the first one counts."""
+        """Add reports by device id. If a device reports a round twice, its first report counts.
+
+        Raises:
+            MessageError: A report refers to a round after `open_round`.
+        """
         for device, report in reports.items():
             if report.round > open_round:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
@@ -102,18 +120,23 @@ class Claims:
 
 
 class Fingerprints:
-    """Compares the arithmetic fingerprint that each joining process claims with the server's.
+    """Checks whether a joining device process computes bitwise the same results as the server.
 
-    With a large model and no audits, a build that has matched once is not checked again.
+    The process sends a fingerprint of a gradient that it computed on one data subset, and the
+    server computes the same fingerprint. With a large model and no audits, a software build that
+    has matched once is not checked again.
     """
 
     def __init__(self, prepared: Prepared) -> None:
         experiment = prepared.experiment
         self._prepared = prepared
         self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)
-        self._by_subset: dict[int, asyncio.Task[bytes]] = {}
-        self._once_per_build = prepared.objective.dimension >= _LARGE and experiment.audit is None
-        self._first_of_build: dict[str, tuple[int, bytes]] = {}  # its subset and fingerprint
+        self._fingerprint_tasks: dict[int, asyncio.Task[bytes]] = {}
+        self._once_per_build = (
+            prepared.objective.dimension >= _LARGE_MODEL_DIMENSION and experiment.audit is None
+        )
+        # Maps a build to the subset and the fingerprint of the first process that had it.
+        self._first_of_build: dict[str, tuple[int, bytes]] = {}
         self._lock = asyncio.Lock()  # each gradient needs the memory of a model
         self._last_seconds = math.inf
 
@@ -123,14 +146,14 @@ class Fingerprints:
             return None
 
         subset = self._probe.subset_for(devices)
-        if subset not in self._by_subset and await self._has_build_matched(claimed.build):
+        if subset not in self._fingerprint_tasks and await self._has_build_matched(claimed.build):
             return None
-        if subset not in self._by_subset:
+        if subset not in self._fingerprint_tasks:
             if self._once_per_build and claimed.build:
                 self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
-            self._by_subset[subset] = asyncio.create_task(self._compute(subset))
+            self._fingerprint_tasks[subset] = asyncio.create_task(self._compute(subset))
         # Shielded, so that a peer cannot force a recomputation by leaving and rejoining.
-        expected = await asyncio.shield(self._by_subset[subset])
+        expected = await asyncio.shield(self._fingerprint_tasks[subset])
         if not expected:
             return None
 
@@ -144,12 +167,12 @@ class Fingerprints:
         if build not in self._first_of_build:
             return False
         subset, fingerprint = self._first_of_build[build]
-        expected = await asyncio.shield(self._by_subset[subset])
+        expected = await asyncio.shield(self._fingerprint_tasks[subset])
         return fingerprint == expected
 
     async def _compute(self, subset: int) -> bytes:
         async with self._lock:
-            if self._last_seconds < _QUICK_S:
+            if self._last_seconds < _MAX_INLINE_S:
                 return self._timed_fingerprint(subset)
             return await asyncio.to_thread(self._timed_fingerprint, subset)
 

@@ -20,10 +20,11 @@ from comlad_server._stream import Stream
 # each timeout, so that a slow host succeeds eventually.
 _SILENCE_S = 600.0
 _MAX_DOUBLINGS = 4
-# A device that has been sent this many copies of its dataset, plus the spare bytes, must pause
-# between fetches. Each fetch has a minimum cost, because the server encodes the dataset for it.
+# A device must pause between fetches once it has been sent more than `_FREE_COPIES` copies of its
+# dataset plus `_SPARE_BYTES`.
 _FREE_COPIES = 4
 _SPARE_BYTES = 2**25
+# Every fetch is charged this much in addition, because the server encodes the dataset for it.
 _MIN_FETCH_BYTES = 2**20
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
@@ -34,6 +35,8 @@ _REPORT_S = 10.0
 
 @dataclass(slots=True)
 class _Progress:
+    """The progress of one stream, and the timeouts of all the blocks that depend on it."""
+
     timer: ProgressTimer
     timeouts: set[asyncio.Timeout] = field(default_factory=set)
     offset: int = 0  # the furthest position in the dataset that was sent
@@ -46,16 +49,21 @@ class _Progress:
 
 
 class Downloads:
-    """The downloads of all streams; `min_rate` is [devices] min_bytes_per_s."""
+    """Sends the downloads of all streams, and ends those that stall.
+
+    Args:
+        min_rate: The lowest accepted speed in bytes per second, `devices.min_bytes_per_s`.
+        observe: Receives the "downloading" and "warning" events.
+    """
 
     def __init__(self, min_rate: float, observe: Observer) -> None:
         self._min_rate = min_rate
         self._observe = observe
         self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
-        self._sending = 0  # the number of transfers in progress
+        self._active_transfers = 0  # the number of transfers in progress
         # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._timeouts: Counter[int] = Counter()  # by device id
+        self._timeout_counts: Counter[int] = Counter()  # by device id
         self._fetched_bytes: Counter[int] = Counter()  # by device id
         self._backoff = ExponentialBackoff[Hashable](_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         self._next_report: asyncio.TimerHandle | None = None
@@ -63,7 +71,7 @@ class Downloads:
     @asynccontextmanager
     async def while_progressing(self, stream: Stream) -> AsyncIterator[_Progress]:
         """Run the block; raises MessageError if the stream stops making progress or is closed."""
-        doublings = min(self._timeouts[stream.devices[0]], _MAX_DOUBLINGS)
+        doublings = min(self._timeout_counts[stream.devices[0]], _MAX_DOUBLINGS)
         timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, self._min_rate)
         progress = self._streams.setdefault(stream, _Progress(timer))
         timeout = asyncio.timeout_at(progress.timer.expires_at)
@@ -77,8 +85,9 @@ class Downloads:
                 "the device was silent for too long, or downloaded more slowly than [devices] "
                 f"min_bytes_per_s = {self._min_rate:g}; it may reconnect and continue"
             )
-            if self._streams.pop(stream, None):  # once, and not if the stream was closed
-                self._timeouts.update(stream.devices)
+            # Only the first of a stream's blocks reports the timeout, and none does after `close`.
+            if self._streams.pop(stream, None):
+                self._timeout_counts.update(stream.devices)
                 devices = format_devices(stream.devices)
                 self._observe({"event": "warning", "reason": f"{devices}: {reason}"})
             raise MessageError(reason, Status.UNAVAILABLE, code="stopped") from error
@@ -88,7 +97,7 @@ class Downloads:
                 del self._streams[stream]
 
     def close(self, stream: Stream) -> None:
-        """End the downloads of a stream that has ended; they count towards its call limit."""
+        """End the downloads of a stream that has ended, so that they free their call slots."""
         if progress := self._streams.pop(stream, None):
             progress.expire_at(_now())
 
@@ -117,7 +126,7 @@ class Downloads:
                 progress.dataset_bytes = dataset.stop
                 self._report_in(_FIRST_REPORT_S)
 
-            self._sending += 1
+            self._active_transfers += 1
             sent = 0
             try:
                 for chunk, size in chunks():
@@ -127,12 +136,13 @@ class Downloads:
                         if dataset.start + sent <= progress.offset:
                             continue
                         progress.offset = dataset.start + sent
-                    # The server's own link may be the bottleneck, so transfers share the floor.
-                    progress.timer.advance(size * self._sending, _now())
+                    # The server's own link may be the bottleneck, so the minimum rate is divided
+                    # among the concurrent transfers.
+                    progress.timer.advance(size * self._active_transfers, _now())
                     if stream in self._streams:
                         progress.expire_at(progress.timer.expires_at)
             finally:
-                self._sending -= 1
+                self._active_transfers -= 1
                 self._fetched_bytes.update(dict.fromkeys(stream.devices, sent))
 
     def _throttle(self, stream: Stream, size: int) -> None:

@@ -2,6 +2,9 @@
 
 An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names. With
 --log-format json, each log line also contains the event's fields.
+
+A "stranger" event reports a connection that was rejected before it joined the run. A "stray" event
+reports a reply that the open round does not expect, such as a reply to an earlier round.
 """
 
 import json
@@ -32,7 +35,7 @@ Event = dict[str, Any]
 Observer = Callable[[Event], None]
 
 # The events that are printed on stdout as text.
-_TEXTS = {
+_STDOUT_TEMPLATES = {
     "listening": "listening on {address}",
     "dashboard": "dashboard on {url}",
     "waiting": "still waiting for {devices}",
@@ -41,22 +44,35 @@ _TEXTS = {
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints.
-_PRINTED = {*_TEXTS, "round", "metrics", "started", "resumed", "stopped"}
-_PRINTED |= {"caught", "rollback", "reinstated"}
-# The minimum interval between two rounds on stdout.
+_JSON_EVENTS = {
+    *_STDOUT_TEMPLATES,
+    "round",
+    "metrics",
+    "started",
+    "resumed",
+    "caught",
+    "rollback",
+    "reinstated",
+    "stopped",
+}
+# The minimum interval between two progress lines on stdout. Rounds in between are not printed.
 _PRINT_INTERVAL_S = 0.05
 # The minimum interval between two lines about rejected connections.
-_STRANGER_INTERVAL_S = 1.0
-# A straggler sends a stray reply in every round, so limit the lines per device and period.
+_REJECTED_CONNECTION_LOG_INTERVAL_S = 1.0
+# A straggler sends a stray reply in every round, so each device gets at most this many log lines in
+# each period.
 _MAX_STRAY_LINES = 3
 _STRAY_PERIOD_S = 60.0
 # The minimum interval between two lines about the same certificate.
 _EXPIRY_INTERVAL_S = 86400.0
 # The longest warning, in characters.
-_MAX_WARNING = 1000
+_MAX_WARNING_LENGTH = 1000
+# The precision of the metrics in a round's log line.
+_METRIC_DIGITS = 6
 
-# The events that map to a single line, by log level; the highest level of an event applies.
-_INFO = _TEXTS | {
+# The templates of the events that are logged as a single line, by log level. If an event is in
+# several of these dicts, the later dict overrides the earlier one.
+_INFO_TEMPLATES = _STDOUT_TEMPLATES | {
     "metrics": "metrics on http://{address}/metrics",
     "resumed": "resuming at round {round} from {file}",
     "started": "starting at round {round}",
@@ -67,7 +83,7 @@ _INFO = _TEXTS | {
     "long_round": "round {round}: still waiting for {devices} after {seconds:.0f} s",
     "told": "told {devices} that the run is over",
 }
-_WARNINGS = {
+_WARNING_TEMPLATES = {
     "waiting": "waiting for {devices}",
     "arithmetic_mismatch": "{devices}: floating-point results differ from the server's ({build}); "
     "{effect}",
@@ -85,6 +101,7 @@ _WARNINGS = {
     "{round}, and passed the audit",
     "searching": "recomputing the earlier updates of {devices}",
     "rollback": "{reason}",
+    # The round cannot be completed with the replies that it has.
     "repeated": "{reason}; the round stays open for {devices}",
     "warning": "{reason}",
     "undelivered": "{devices} did not confirm the final model; a slow device gets more time with "
@@ -94,18 +111,21 @@ _WARNINGS = {
     "already_finished": "the run in {directory} has already finished; keeping its results",
     "staying": "waiting up to {seconds:g} s (--stay) to tell {devices} that the run is over",
 }
-_DEFAULT_DEADLINE = (
+# This template replaces that of a "late" event if the experiment sets no deadline.
+_DEFAULT_DEADLINE_TEMPLATE = (
     "round {round}: no reply from {devices} after {waited_s:.0f} s. Without [devices] deadline_s, "
     "a round stops waiting for a device that is disconnected, makes no progress for about a "
     "minute, or computes much longer than the median. If enough others reply, training continues "
     "without it until it replies or reconnects; set always_await or deadline_s to wait longer"
 )
-_ERRORS = {"no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"}
+_ERROR_TEMPLATES = {
+    "no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"
+}
 # The log level and the template of each event.
-_LINES = {
-    **{kind: (logging.INFO, text) for kind, text in _INFO.items()},
-    **{kind: (logging.WARNING, text) for kind, text in _WARNINGS.items()},
-    **{kind: (logging.ERROR, text) for kind, text in _ERRORS.items()},
+_LOG_TEMPLATES = {
+    **{kind: (logging.INFO, text) for kind, text in _INFO_TEMPLATES.items()},
+    **{kind: (logging.WARNING, text) for kind, text in _WARNING_TEMPLATES.items()},
+    **{kind: (logging.ERROR, text) for kind, text in _ERROR_TEMPLATES.items()},
 }
 
 
@@ -125,33 +145,41 @@ def fan_out(observers: Iterable[Observer]) -> Observer:
 
 
 def event_printer(as_json: bool, json_log: bool = False) -> Observer:
-    """An observer that prints the progress of the run on stdout, as text or as JSON lines."""
-    # Text would repeat the log on a terminal, or corrupt a JSON log that is merged with stdout.
+    """Return an observer that prints the progress of the run on stdout.
+
+    Args:
+        as_json: Print JSON lines instead of text. Only JSON output includes the rounds, and a round
+            is dropped if it follows the last printed round too quickly.
+        json_log: True if the log is written as JSON, in which case no text is printed.
+    """
+    # Text is suppressed in two cases. On a terminal that shows the log, it would repeat the log. If
+    # stdout is merged with a JSON log, it would corrupt that log.
     is_terminal = sys.stdout.isatty() and sys.stderr.isatty()
     is_logged = is_terminal and logger.isEnabledFor(logging.INFO)
     prints_text = not (json_log or is_logged)
-    next_round_s = 0.0
-    evaluated: RoundRecord | None = None  # the latest one, which may not have been printed
+    next_progress_s = 0.0
+    # The latest round record with metrics. They are printed even if their own round was dropped.
+    evaluated: RoundRecord | None = None
 
     def observe(event: Event) -> None:
-        nonlocal next_round_s, evaluated
+        nonlocal next_progress_s, evaluated
         kind = event["event"]
         if kind == "round":
             record = event["record"]
             if record.metrics or record.sites:
                 evaluated = record
             now = time.monotonic()
-            if now < next_round_s:
+            if now < next_progress_s:
                 return
-            next_round_s = now + _PRINT_INTERVAL_S
+            next_progress_s = now + _PRINT_INTERVAL_S
             metrics = {} if evaluated is None else evaluated.progress()
             event = {"event": kind, **metrics, "round": record.round}
 
-        if as_json and kind in _PRINTED:
+        if as_json and kind in _JSON_EVENTS:
             with suppress(BrokenPipeError):  # the run continues without its reader
                 print(json.dumps(event), flush=True)
-        elif kind in _TEXTS and prints_text:
-            print(_format_event(_TEXTS[kind], event), flush=True)
+        elif kind in _STDOUT_TEMPLATES and prints_text:
+            print(_format_event(_STDOUT_TEMPLATES[kind], event), flush=True)
 
     return observe
 
@@ -184,13 +212,19 @@ class EventLog:
         self._device_count = devices
         self._clock = clock
         self._date = date
+
+        # Stray replies have two limits. Within a round, only a device's first one is logged, and
+        # the others are counted.
         self._stray_round = -1  # the last round with a stray reply
-        self._stray: Counter[int] = Counter()  # the stray replies in that round, by device
-        self._stray_lines: Counter[int] = Counter()  # by device
-        self._stray_since_s = -math.inf
-        self._strangers = 0  # rejected connections since the last line about one
-        self._stranger_logged_s = -math.inf
-        self._expiry_logged: dict[str, float] = {}  # the date of the last line, by certificate
+        self._strays_in_round: Counter[int] = Counter()  # by device id
+        # Across rounds, a device gets at most `_MAX_STRAY_LINES` lines in each period.
+        self._stray_lines_in_period: Counter[int] = Counter()  # by device id
+        self._stray_period_start_s = -math.inf
+
+        self._unlogged_rejections = 0  # connections rejected since the last log line
+        self._rejection_logged_s = -math.inf
+        # Maps the name of a certificate to the Unix time of the last warning about its expiry.
+        self._expiry_logged: dict[str, float] = {}
         self._downloading: set[int] = set()  # these devices are connected, but not ready
 
     def observe(self, event: Event) -> None:
@@ -212,10 +246,12 @@ class EventLog:
                 self._log_expiring(event["expires"])
             case "waiting" if len(event["devices"]) == self._device_count:
                 logger.warning("no device is connected; waiting", extra=event)
-            case kind if kind in _LINES:
-                level, text = _LINES[kind]
-                if "waited_s" in event:
-                    text = _DEFAULT_DEADLINE
+            case kind if kind in _LOG_TEMPLATES:
+                level, text = _LOG_TEMPLATES[kind]
+                # Only a "late" event of a run without a deadline says how long the round waited.
+                has_default_deadline = "waited_s" in event
+                if has_default_deadline:
+                    text = _DEFAULT_DEADLINE_TEMPLATE
                 if "advice" in event:
                     text += "; {advice}"
                 if logger.isEnabledFor(level):
@@ -235,7 +271,7 @@ class EventLog:
 
     def _log_round(self, record: RoundRecord) -> None:
         number = record.round
-        if self._stray and self._stray_round <= number:
+        if self._strays_in_round and self._stray_round <= number:
             self._log_stray_counts()
 
         if logger.isEnabledFor(logging.INFO):
@@ -248,7 +284,7 @@ class EventLog:
                 "phases": record.phases,
             }
             metrics = {**record.metrics, **site_metrics(record.sites)}
-            if texts := describe_metrics(metrics, 6):
+            if texts := describe_metrics(metrics, _METRIC_DIGITS):
                 logger.info("round %d: %s", number, ", ".join(texts), extra=fields)
             else:
                 logger.info("round %d closed", number, extra=fields)
@@ -263,42 +299,43 @@ class EventLog:
         if event["round"] != self._stray_round:
             self._log_stray_counts()
             self._stray_round = event["round"]
-        if device in self._stray:
-            self._stray[device] += 1
+        if device in self._strays_in_round:
+            self._strays_in_round[device] += 1
             return
 
         now = self._clock()
-        if now - self._stray_since_s >= _STRAY_PERIOD_S:
-            self._stray_lines = Counter()
-            self._stray_since_s = now
-        self._stray_lines[device] += 1
-        lines = self._stray_lines[device]
+        if now - self._stray_period_start_s >= _STRAY_PERIOD_S:
+            self._stray_lines_in_period = Counter()
+            self._stray_period_start_s = now
+        self._stray_lines_in_period[device] += 1
+        lines = self._stray_lines_in_period[device]
         if lines > _MAX_STRAY_LINES:
             return
 
-        self._stray[device] = 1
+        self._strays_in_round[device] = 1
         note = "; suppressing further lines for up to a minute" if lines == _MAX_STRAY_LINES else ""
         logger.warning("stray reply of device %d: %s%s", device, event["reason"], note, extra=event)
 
     def _log_stray_counts(self) -> None:
         text = "%d stray replies of device %d in round %d"
-        for device, times in sorted(self._stray.items()):
+        for device, times in sorted(self._strays_in_round.items()):
             if times > 1:
                 fields = dict(event="stray", round=self._stray_round, device=device, times=times)
                 logger.warning(text, times, device, self._stray_round, extra=fields)
-        self._stray.clear()
+        self._strays_in_round.clear()
 
     def _log_stranger(self, event: Event) -> None:
-        self._strangers += 1
+        self._unlogged_rejections += 1
         now = self._clock()
-        if now - self._stranger_logged_s < _STRANGER_INTERVAL_S:
+        if now - self._rejection_logged_s < _REJECTED_CONNECTION_LOG_INTERVAL_S:
             return
 
-        note = f" ({self._strangers} since the last report)" if self._strangers > 1 else ""
-        fields = event | {"times": self._strangers}
+        count = self._unlogged_rejections
+        note = f" ({count} since the last report)" if count > 1 else ""
+        fields = event | {"times": self._unlogged_rejections}
         logger.warning("rejected connection: %s%s", event["reason"], note, extra=fields)
-        self._strangers = 0
-        self._stranger_logged_s = now
+        self._unlogged_rejections = 0
+        self._rejection_logged_s = now
 
     def _log_expiring(self, expires: Mapping[str, float]) -> None:
         """Warn once a day about certificates that expire soon, with one line per expiry date."""
@@ -319,9 +356,10 @@ class EventLog:
 
 
 def _printable_reason(event: Event) -> str:
-    # A warning is the server's own text, and its end names the fix, so it may be longer.
+    # Most reasons may contain text from an untrusted peer, and are cut short. A warning is the
+    # server's own text and ends with the fix, so it gets a higher limit.
     if event["event"] == "warning":
-        return printable(event["reason"], _MAX_WARNING)
+        return printable(event["reason"], _MAX_WARNING_LENGTH)
     return printable(event["reason"])
 
 

@@ -167,6 +167,6 @@ def option_parser() -> ArgumentParser:
 
 
 def cannot_listen(option: str, address: str) -> ConfigError:
-    """The error for an address, given with this option, that cannot be bound."""
+    """Return the error to raise if the address that `option` names cannot be bound."""
     message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
     return ConfigError(message, key=option, code="unavailable")

@@ -39,10 +39,12 @@ from comlad_server.certificates import (
 
 logger = logging.getLogger(__name__)
 
-# The interval for polling the files, and the maximum interval between reports of expiry dates.
+# The interval at which the certificate files are checked for changes.
 _POLL_S = 1.0
+# Expiry dates are reported at least this often, even if nothing has changed.
 _REPORT_S = 3600.0
-# Concurrent calls per device: its stream, a stale stream, the dataset and its estimator state.
+# A device may have four calls at once: its stream, an earlier stream that has not closed yet, a
+# download of its dataset, and a download of its estimator state.
 _MAX_CALLS = 4
 _Context = grpc.aio.ServicerContext[Any, Any]
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
@@ -65,8 +67,9 @@ class Peers:
     def __init__(self, keys: Path | None = None) -> None:
         self._directory = None if keys is None else read_keys(keys, SERVER).directory
         self._revoked = RevocationList()
-        self._caught: dict[int, str] = {}  # reasons by serial number
-        self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open ones
+        # Maps the serial number of each certificate that an audit revoked to the reason.
+        self._revoked_by_audit: dict[int, str] = {}
+        self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open calls
         self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
         self.watching: set[Call] = set()  # the calls of the current watchers
         # Called with the device id and the reason when a device's certificate is revoked.
@@ -79,8 +82,8 @@ class Peers:
                 text = "%s is missing, so revoked certificates are accepted; copy it from the CA"
                 logger.warning(text, file)
             self._read_revocations(self._directory)
-            self._caught = read_caught_keys(self._directory)
-            for reason in self._caught.values():
+            self._revoked_by_audit = read_caught_keys(self._directory)
+            for reason in self._revoked_by_audit.values():
                 logger.info("refusing a revoked certificate: %s", reason)
 
     @contextmanager
@@ -131,14 +134,17 @@ class Peers:
             self._should_report = True
 
     def protected(self) -> set[Address | None]:
-        """The peers whose connections keep their slots: one per device and one per watcher."""
+        """Return the addresses of the connections that must not be dropped to make room.
+
+        These are the connections of each device's latest stream and of the current watchers.
+        """
         return {call.peer for call in (*self.joined.values(), *self.watching)}
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
-        """Refuse an excluded device's certificate in this run and in later ones."""
-        if self._directory is None or serial_number in self._caught:
+        """Refuse the certificate of a device that an audit excluded, in this and all later runs."""
+        if self._directory is None or serial_number in self._revoked_by_audit:
             return
-        self._caught[serial_number] = finding.sentence
+        self._revoked_by_audit[serial_number] = finding.sentence
 
         file = self._directory / "caught" / f"{serial_number:x}.txt"
         try:
@@ -156,12 +162,12 @@ class Peers:
         if directory is None:
             return
 
-        seen: FileTimes = ()
+        last_times: FileTimes = ()
         reported_s = -math.inf
         while True:
             times = file_times(directory, "ca.pem", "cert.pem", "crl.pem")
-            if times != seen:
-                seen = times
+            if times != last_times:
+                last_times = times
                 self._should_report = True
                 self._update_revocations(directory)
 
@@ -173,7 +179,7 @@ class Peers:
             await asyncio.sleep(_POLL_S)
 
     def _read_revocations(self, directory: Path) -> None:
-        """Read the list; raises ConfigError if it is invalid or older than the one in use."""
+        """Load crl.pem; raise ConfigError if it is invalid or older than the list in use."""
         file = directory / "crl.pem"
         number = self._revoked.number
         is_missing = file_times(directory, file.name) == (None,)
@@ -187,6 +193,7 @@ class Peers:
         self._revoked = newer
 
     def _update_revocations(self, directory: Path) -> None:
+        """Reload the revocation list, and end the calls of newly revoked certificates."""
         before = self._revoked
         try:
             self._read_revocations(directory)
@@ -206,9 +213,11 @@ class Peers:
                     call.end(refusal)
 
     def _refusal(self, call: Call) -> MessageError | None:
-        # Compare keys, not certificates: a renewal must not lift the ban on a key.
+        """Return the error for a call whose certificate is revoked, or None if it is not."""
+        # The leading bits of a serial number identify the key. Audits ban the key rather than the
+        # certificate, so that a renewal does not lift the ban.
         key_id = call.serial_number >> SERIAL_RANDOM_BITS
-        for serial_number, sentence in self._caught.items():
+        for serial_number, sentence in self._revoked_by_audit.items():
             if serial_number >> SERIAL_RANDOM_BITS == key_id:
                 reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
                 return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
@@ -231,7 +240,12 @@ class Peers:
 
 
 def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
-    """The identity in the peer's certificate; None for a call without TLS."""
+    """Return the identity in the peer's certificate, or None for a call without TLS.
+
+    Raises:
+        MessageError: The certificate does not have exactly one valid name, or it does not fit the
+            `role` ("device" or "watcher") that the call requires.
+    """
     properties = context.auth_context()
     # Fail closed: any other transport type requires a certificate.
     if properties.get("transport_security_type") == [b"insecure"]:

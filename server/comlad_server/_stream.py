@@ -25,7 +25,11 @@ class _QueuedRound(NamedTuple):
 
 
 class Stream:
-    """The server's end of a gRPC stream; writes in the background, so that no round waits."""
+    """The server's end of the gRPC stream to one device process.
+
+    Messages are queued and written by a background task, so a slow process never blocks a round.
+    Small messages are sent first, then the list of checkpoints, and then the round.
+    """
 
     def __init__(
         self,
@@ -34,19 +38,20 @@ class Stream:
         peer: str = "",
         process_key: bytes = b"",
     ) -> None:
-        self.devices = devices  # by slot
+        self.devices = devices  # messages refer to a device by its slot: its index in this tuple
         self.peer = peer  # the address, as gRPC reports it
         self.process_key = process_key  # empty if Join has none
         self.message_bytes = 0  # of all messages so far, in both directions
         self.token = secrets.token_bytes(16)  # identifies the stream in other calls
-        self.backoff_keys: tuple[Hashable, ...] = devices  # suspended if the stream is cut off
+        # The server refuses reconnections with these keys for a while if it cuts off the stream.
+        self.backoff_keys: tuple[Hashable, ...] = devices
         self.rejections = RejectionBudget(len(devices))
         self.recovered: set[int] = set()  # devices that were sent their estimator state
         self.due_chunks = 0  # an upper bound on the state chunks that audits have requested
-        self.wants_model = False  # true from a Join that asks for it until it is confirmed
+        self.wants_model = False  # the process asked for the final model and has not confirmed it
         self.last_reported = -1  # the round of the last Report
-        self.interface: str | None = None  # the network interface, if these are counted
-        self.end_reason: MessageError | None = None  # sent to the peer if the server ends it
+        self.interface: str | None = None  # its network interface; set only with --count-link
+        self.end_reason: MessageError | None = None  # the error with which the server ended it
         self.on_end: Callable[[], object] = lambda: None
         self.tcp: TcpCounter | None = None  # None if the connection cannot be counted
         self.meter: MessageCounter | None = None  # counts messages once the kernel has sent them
@@ -65,7 +70,10 @@ class Stream:
         self._takes_updates = model_id is not None
 
     def base_for(self, broadcast: Broadcast) -> int | None:
-        """The id of the process's model, if it can receive this round as a change to that model."""
+        """Return the id of the process's model if the round may be sent as a change to it.
+
+        None means that the process needs the whole model.
+        """
         if broadcast.has_updates and not self._takes_updates:
             return None
         return self._model_id
@@ -77,9 +85,14 @@ class Stream:
         base: int | None = None,
         offset: int = 0,
     ) -> None:
-        """Queue a round from byte `offset` on, in place of any unfinished one.
+        """Queue a round, replacing any round that has not been sent completely.
 
-        Without a `meter`, each message is charged to `byte_count()` when it is passed to gRPC.
+        Args:
+            broadcast: The encoded round.
+            byte_count: Returns the counter that is charged when a message is passed to gRPC. It is
+                used only if the stream has no `meter`.
+            base: The result of `base_for`.
+            offset: The byte position from which an interrupted transfer continues.
         """
         messages = broadcast.messages(
             self.devices, base, lambda: self.meter or byte_count(), offset
@@ -92,7 +105,7 @@ class Stream:
         self._round = None
 
     def transferred(self) -> int:
-        """The bytes so far in both directions; the kernel's count also covers partial chunks."""
+        """Return the bytes so far in both directions, with partial messages if TCP is counted."""
         return self.message_bytes if self.tcp is None else self.tcp.transferred()
 
     def send(self, message: bytes) -> None:
@@ -103,7 +116,10 @@ class Stream:
         self._wake_writer()
 
     def send_checkpoints(self, message: bytes, *, now: bool = True) -> None:
-        """Queue the checkpoint list, replacing any unsent list."""
+        """Queue the checkpoint list, replacing any unsent list.
+
+        Unless `now` is set, the list waits until a different message is queued.
+        """
         self._checkpoints = message
         if now:
             self._wake_writer()
@@ -154,7 +170,8 @@ class Stream:
             return None
 
         message, is_last = next(self._round.messages)
-        if is_last:  # not after the write, which the process's reply may overtake
+        # Record the model before the write returns, because the reply may arrive even earlier.
+        if is_last:
             self._model_id = self._round.model_id
             self._round = None
         return message

@@ -1,9 +1,13 @@
-"""Count the bytes of a run's connections, including those that faults would hide.
+"""Count the bytes of a run's connections, including those of failed streams and rounds.
 
-- A connection is counted from its Join until it closes, even if its stream ends earlier.
-- Its bytes belong to the setup until its stream is ready, and then to the open round.
+- A connection is counted from its Join message until it closes, even if its stream ends earlier.
+- Its bytes are charged to the setup (the traffic outside of rounds) until the device process has
+  sent Ready, and then to the open round.
 - A message to a device is counted once the kernel has sent it, not when gRPC accepts it.
-- Rounds that are never recorded are counted as unfinished.
+- The bytes of rounds that never get a record are reported as "unfinished".
+
+The server cannot see packets that were lost on their way to it. Devices therefore report how many
+bytes they retransmitted, and the server credits each with at most as many as it has received.
 """
 
 import asyncio
@@ -26,8 +30,9 @@ from comlad_server._stream import Stream
 
 # The interval at which connections without a stream are counted.
 _SWEEP_S = 1.0
-# At the end of a run: the longest wait for bytes that are under way, and the polling interval.
+# At the end of a run, the server waits at most this long for bytes that are still in flight.
 _SETTLE_S = 2.5
+# The polling interval during that wait.
 _POLL_S = 0.05
 _NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
@@ -44,15 +49,15 @@ class _UnsentMessage(NamedTuple):
 
 
 class _Meter:
-    """The bytes of one connection that have not been counted yet."""
+    """Tracks how much of one connection's traffic has been counted so far."""
 
     def __init__(self, tcp: TcpCounter, stream: Stream) -> None:
         self.tcp = tcp
         self.stream = stream
         self.is_ready = False
-        self.claimed = 0  # the bytes that the device claims to have lost
-        self.previous: _Meter | None = None  # of the devices' connection before this one
-        self._received = 0
+        self.claimed = 0  # the bytes that the device reports as retransmitted
+        self.previous: _Meter | None = None  # the meter of the same devices' previous connection
+        self._received = 0  # the kernel's totals at the last call of `take`
         self._sent = 0
         self._unsent: deque[_UnsentMessage] = deque()
 
@@ -64,7 +69,10 @@ class _Meter:
         payload: int = 0,
         parts: Sequence[MessagePart] = (),
     ) -> None:
-        """As `ByteCount.add_message`, for a message that is about to be passed to gRPC."""
+        """Hold a message that is about to be passed to gRPC until the kernel has sent it.
+
+        The arguments are those of `ByteCount.add_message`.
+        """
         info = self.tcp.read()
         start = info.sent_once + info.unsent
         if self._unsent:
@@ -86,7 +94,7 @@ class _Meter:
         return self.claimed - before
 
     def take(self, byte_count: ByteCount) -> tuple[int, int]:
-        """Count the messages that have left, and return the new (up, down) TCP bytes."""
+        """Add the sent messages to `byte_count`; return the (up, down) TCP bytes that are new."""
         info = self.tcp.read()
         while self._unsent and self._unsent[0].end <= info.sent_once:
             message = self._unsent.popleft()
@@ -113,9 +121,11 @@ class TrafficCounter:
         self._observe = observe
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
-        self._ended: set[str] = set()  # the peers whose connections have outlived their streams
-        self._credit: Counter[int] = Counter()  # retransmitted bytes that a device may still claim
-        self._latest: dict[int, _Meter] = {}  # by the first device of the stream
+        # The peers whose connections have outlived their streams.
+        self._peers_without_stream: set[str] = set()
+        # The retransmitted bytes that a device may still claim, by the first device of its stream.
+        self._credit: Counter[int] = Counter()
+        self._latest_meters: dict[int, _Meter] = {}  # by the first device of the stream
         self._sweep: asyncio.TimerHandle | None = None
         self._is_closed = False
 
@@ -134,11 +144,11 @@ class TrafficCounter:
 
     @contextmanager
     def counting(self, stream: Stream) -> Iterator[None]:
-        """Tune and count the connection of a stream that lasts as long as the block."""
+        """Set a stream's congestion control, and count its connection while the block runs."""
         peer = stream.peer
         meter = self._find_meter(stream)
         if meter is not None:
-            self._ended.discard(peer)
+            self._peers_without_stream.discard(peer)
             meter.stream = stream
             meter.is_ready = False
             stream.tcp = meter.tcp
@@ -152,11 +162,14 @@ class TrafficCounter:
             yield
         finally:
             if meter is not None and not self._is_closed:
-                self._ended.add(peer)
+                self._peers_without_stream.add(peer)
                 self._count_ended(peer)
 
     def ready(self, stream: Stream, ready: Collection[Stream]) -> None:
-        """Charge the traffic of a stream that has become ready to the setup."""
+        """Charge the earlier traffic of a stream that has just become ready to the setup.
+
+        `ready` contains all streams that are ready.
+        """
         self.count([stream], ready, self._setup)
         if meter := self._meter_of(stream):
             meter.is_ready = True
@@ -164,7 +177,11 @@ class TrafficCounter:
     def count(
         self, streams: Collection[Stream], ready: Collection[Stream], byte_count: ByteCount
     ) -> None:
-        """Add the new traffic of these streams, and of interfaces that no other stream uses."""
+        """Add the new traffic of `streams` to `byte_count`.
+
+        `ready` contains all streams that are ready. With --count-link, a network interface is
+        counted only if no ready stream outside `streams` uses it.
+        """
         for stream in streams:
             if meter := self._meter_of(stream):
                 self._take(meter, byte_count)
@@ -178,7 +195,11 @@ class TrafficCounter:
     def charge(
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
-        """Count a message of a different call than the stream's; call this before sending it."""
+        """Count a device's message that is part of a separate call, such as a download.
+
+        Call this before the message is sent. `size` is the size of the whole message in bytes, and
+        `payload` is the size of the data in it.
+        """
         counter: MessageCounter = self.current
         if stream.meter and direction is Direction.DOWN:
             counter = stream.meter
@@ -186,7 +207,7 @@ class TrafficCounter:
         counter.add_message(direction, [stream.devices], size, 0, [part])
 
     def retransmitted(self, peer: str, report: pb.ReportRetransmissionsRequest) -> None:
-        """Add the bytes that a device claims to have lost, up to as many as have arrived."""
+        """Count the bytes that a device reports as lost, on this and its previous connection."""
         meter = self._meters.get(peer)
         if meter is None:
             return
@@ -195,7 +216,8 @@ class TrafficCounter:
         previous = meter.previous
         if previous is not None:
             received = previous.tcp.read().received
-            # Otherwise the device means a different connection. The SYN counts as acknowledged.
+            # If the device reports more acknowledged bytes than arrived, it means a different
+            # connection. TCP counts the SYN as one acknowledged byte.
             if report.previous_acknowledged <= received + 1:
                 lost += previous.claim(report.previous_sent - received)
         self._take(meter, lost=lost)
@@ -230,15 +252,15 @@ class TrafficCounter:
             self._observe({"event": "unfinished", "traffic": table})
 
         self._meters = {}
-        self._ended = set()
+        self._peers_without_stream = set()
         self._is_closed = True
 
     def _find_meter(self, stream: Stream) -> _Meter | None:
         """Reuse or create the meter of a new stream's connection; None if it cannot be counted."""
         peer = stream.peer
-        if peer in self._ended:
+        if peer in self._peers_without_stream:
             self._count_ended(peer)  # the stream may use the same connection, or only its address
-        if peer in self._ended:  # the connection is still open
+        if peer in self._peers_without_stream:  # the connection is still open
             return self._meters[peer]
 
         # The bytes of several streams on one connection cannot be told apart.
@@ -250,10 +272,10 @@ class TrafficCounter:
 
         meter = _Meter(tcp, stream)
         self._meters[peer] = meter
-        if previous := self._latest.get(stream.devices[0]):
+        if previous := self._latest_meters.get(stream.devices[0]):
             meter.previous = previous
             previous.previous = None
-        self._latest[stream.devices[0]] = meter
+        self._latest_meters[stream.devices[0]] = meter
         return meter
 
     def _meter_of(self, stream: Stream) -> _Meter | None:
@@ -264,7 +286,8 @@ class TrafficCounter:
         """Move a meter's new bytes to a byte count, with `lost` bytes claimed as retransmitted."""
         if byte_count is None:
             byte_count = self.current if meter.is_ready else self._setup
-        # A peer that is not ready could otherwise add an entry for each combination of ids.
+        # A peer that is not ready is charged to its first device only. It could otherwise create an
+        # entry for every combination of device ids.
         devices = meter.stream.devices if meter.is_ready else meter.stream.devices[:1]
         up, down = meter.take(byte_count)
         byte_count.add_tcp(devices, (up, down))
@@ -281,14 +304,14 @@ class TrafficCounter:
         meter = self._meters[peer]
         self._take(meter)
         if not meter.tcp.read().is_open:
-            self._ended.remove(peer)
+            self._peers_without_stream.remove(peer)
             self._meters.pop(peer).tcp.close()
         elif self._sweep is None:
             self._sweep = asyncio.get_running_loop().call_later(_SWEEP_S, self._count_all_ended)
 
     def _count_all_ended(self) -> None:
         self._sweep = None
-        for peer in list(self._ended):
+        for peer in list(self._peers_without_stream):
             self._count_ended(peer)
 
 
@@ -302,7 +325,7 @@ class LinkCounter:
         if sys.platform != "linux":
             raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
         self._before = _read_counters()
-        self._devices: dict[str, tuple[int, ...]] = {}  # behind each interface
+        self._devices: dict[str, tuple[int, ...]] = {}  # the device ids by interface name
 
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
@@ -354,7 +377,10 @@ def _read_counters() -> dict[str, Traffic]:
 
 
 def _find_interface(address: str, peer: str) -> str | None:
-    """The interface with this address; None if it is ambiguous or the peer is local."""
+    """Return the name of the interface with the local `address`.
+
+    The result is None if no single interface has that address, or if `peer` is on this host.
+    """
     import psutil
 
     interfaces: dict[str, set[str]] = {}  # by local address

@@ -26,9 +26,9 @@ logger = logging.getLogger(__name__)
 # A device process needs two calls: its stream, and one to fetch data.
 # 2000 idle calls used 45 MB without this limit, and 5 MB with it.
 _CALLS_PER_CONNECTION = 4
-# Each connection uses its socket and a duplicate descriptor for counting bytes. The other files
-# are reserved, so that the server can always write its results and serve its metrics.
+# Each connection uses its socket and a duplicate descriptor for counting bytes.
 _FILES_PER_CONNECTION = 2
+# These descriptors are reserved, so that the server can always write results and serve metrics.
 _OTHER_FILES = 128
 _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
@@ -99,14 +99,14 @@ class CertificateReloader:
 
     def __init__(self, keys: Keys) -> None:
         self._directory = keys.directory
-        self._seen = file_times(self._directory, *_KEY_FILES)
+        self._loaded_file_times = file_times(self._directory, *_KEY_FILES)
 
     def fetch(self) -> grpc.ServerCertificateConfiguration | None:
         """Return the new configuration, or None to keep the current one."""
         times = file_times(self._directory, *_KEY_FILES)
-        if times == self._seen:
+        if times == self._loaded_file_times:
             return None
-        self._seen = times
+        self._loaded_file_times = times
 
         try:
             configuration = _checked_configuration(read_keys(self._directory))
@@ -130,22 +130,22 @@ def transport_options(
     problem = prepared.experiment.problem
     columns = len(open_columns(problem))
     has_reports = is_on_devices(problem)
-    largest = transport_bound(prepared.method, columns, has_reports=has_reports)
+    max_message_bytes = transport_bound(prepared.method, columns, has_reports=has_reports)
     return [
         # A second server must fail to listen on the port, not share it.
         ("grpc.so_reuseport", 0),
         # gRPC reads a whole message before the server can check it.
-        ("grpc.max_receive_message_length", largest),
+        ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_send_message_length", -1),
         # Fix the flow-control window at one message; a peer could manipulate gRPC's own estimate.
         # With 8 MB messages and 50 ms latency, a 1 MB window was almost twice as slow.
         ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", largest),
+        ("grpc.http2.lookahead_bytes", max_message_bytes),
         ("grpc.max_concurrent_streams", _CALLS_PER_CONNECTION),
         # Honest calls have about 200 bytes of metadata.
         ("grpc.max_metadata_size", 2**12),
         ("grpc.absolute_max_metadata_size", 2**13),
-        # For connections that never complete the handshake of TLS or HTTP/2 (default: 2 minutes).
+        # Drop a connection that does not complete its TLS or HTTP/2 handshake (default: 2 minutes).
         ("grpc.server_handshake_timeout_ms", 10_000),
         ("grpc.max_allowed_incoming_connections", max_connections),
         # All devices may connect at once. By default, gRPC cancels calls that wait for the event
@@ -153,7 +153,7 @@ def transport_options(
         ("grpc.server.max_pending_requests", _CALLS_PER_CONNECTION * max_connections),
         ("grpc.server.max_pending_requests_hard_limit", _CALLS_PER_CONNECTION * max_connections),
         ("grpc.server_max_unrequested_time_in_server", 30 + max_connections // 50),
-        # Connections without a call also count towards that limit.
+        # Close idle connections, because they also count towards `max_connections`.
         ("grpc.max_connection_idle_ms", 60_000),
         *keepalive_options(keepalive_s, max_outage_s),
         # Devices ping as well; a peer that does so more often is disconnected.

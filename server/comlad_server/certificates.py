@@ -21,7 +21,8 @@ from comlad.runs import reading
 logger = logging.getLogger(__name__)
 
 FileTimes = tuple[int | None, ...]
-# The remaining, leading bits of a serial number identify the key, and are kept by a renewal.
+# The lowest 80 bits of a serial number are random. The leading bits identify the key, and stay the
+# same when the certificate is renewed.
 SERIAL_RANDOM_BITS = 80
 
 
@@ -76,7 +77,10 @@ def check_dates(keys: Keys) -> None:
 
 
 async def wait_for_clock(directory: Path) -> None:
-    """Wait until the certificate is valid; a host without a battery boots with an old date."""
+    """Wait until the local clock reaches the start of the certificate's validity.
+
+    A host without a battery-backed clock boots with an old date, until it has synchronized.
+    """
     for seconds in count():
         keys = read_keys(directory, SERVER)
         now = datetime.now(UTC)
@@ -91,7 +95,7 @@ async def wait_for_clock(directory: Path) -> None:
 
 
 def read_caught_keys(directory: Path) -> dict[int, str]:
-    """Read the reason for each certificate that an audit revoked, by serial number."""
+    """Map the serial number of each certificate that an audit revoked to the reason."""
     reasons = {}
     for file in sorted(directory.glob("caught/*.txt")):
         with reading(file):
@@ -133,7 +137,7 @@ def file_times(directory: Path, *names: str) -> FileTimes:
 
 
 def _certificates(keys: Keys) -> dict[Path, x509.Certificate]:
-    """The certificate of the CA, and that of the directory's owner."""
+    """Map the paths of ca.pem and cert.pem, in this order, to their certificates."""
     files = {keys.directory / "ca.pem": keys.ca, keys.directory / "cert.pem": keys.certificate}
     return {path: _load(path, data) for path, data in files.items()}
 

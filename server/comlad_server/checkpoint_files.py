@@ -25,11 +25,11 @@ from numpy.typing import NDArray
 from comlad.errors import ConfigError
 from comlad.files import replacing
 
-_FORMAT = 6
+_FORMAT_VERSION = 6
 _HEADER = "header"
 _MODEL = "model"
 _DIGEST_BYTES = 32
-_LARGE_BYTES = 2**24  # a model of at least this size gets its own file
+_SEPARATE_MODEL_BYTES = 2**24  # a model of at least this size gets its own file
 _READ_BYTES = 2**20
 _CORRUPTION_ERRORS = (
     OSError,
@@ -57,10 +57,10 @@ def write_checkpoint(
     path: Path, header: Mapping[str, Any], arrays: Mapping[str, NDArray[np.generic]]
 ) -> None:
     """Write a checkpoint, or raise OSError and leave no partial file."""
-    header = {"format": _FORMAT, **header}
+    header = {"format": _FORMAT_VERSION, **header}
     arrays = dict(arrays)
     try:
-        if arrays[_MODEL].nbytes >= _LARGE_BYTES:
+        if arrays[_MODEL].nbytes >= _SEPARATE_MODEL_BYTES:
             with replacing(path.with_suffix(".npy")) as file:
                 np.save(file, arrays.pop(_MODEL))
                 header[_MODEL] = _digest(file).hex()
@@ -78,12 +78,14 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
     """Read and verify a checkpoint, and return its header and arrays.
 
     Raises:
-        ConfigError: A file is missing or corrupt, or has a different format. The message is a
-            predicate, such as "does not exist", to which the caller adds the path.
+        ConfigError: A file is missing or corrupt, or has a different format. The message has no
+            subject ("does not exist"), because the caller puts the path in front of it.
     """
     try:
         with path.open("rb") as file:
-            if _digest(file, _DIGEST_BYTES) != file.read():
+            computed_digest = _digest(file, omitted=_DIGEST_BYTES)
+            stored_digest = file.read()
+            if computed_digest != stored_digest:
                 raise ValueError("its SHA-256 checksum is wrong")
             file.seek(0)
             arrays = dict(np.load(file, allow_pickle=False))
@@ -100,8 +102,10 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         problem = f"is corrupt or is not a checkpoint ({error})"
         raise ConfigError(problem, code="unreadable") from error
 
-    if version != _FORMAT:
-        message = f"has format {version!r}, but this version of comlad reads format {_FORMAT}"
+    if version != _FORMAT_VERSION:
+        message = (
+            f"has format {version!r}, but this version of comlad reads format {_FORMAT_VERSION}"
+        )
         raise ConfigError(message, code="unreadable")
     return header, arrays
 
@@ -131,9 +135,10 @@ def drop_sent_model(directory: Path, rounds: int) -> None:
 
 
 def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> None:
-    """Write the model, as a hard link to the checkpoint's model file if there is one.
+    """Write the model after `rounds` rounds to `path`.
 
-    A finished run with such a large model keeps only its last checkpoint.
+    If the checkpoint of that round stores the same model in a separate file, `path` becomes a hard
+    link to that file. In that case, `is_final` also removes the other checkpoints, to save space.
     """
     checkpoint = checkpoint_path(path.parent, rounds)
     with suppress(OSError, ValueError, EOFError):  # no such file, or no hard links
@@ -170,7 +175,7 @@ def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 
 def _digest(file: BinaryIO, omitted: int = 0) -> bytes:
-    """The SHA-256 of a file without its last `omitted` bytes, which remain to be read."""
+    """Hash a file with SHA-256, leaving the last `omitted` bytes for the caller to read next."""
     left = file.seek(0, os.SEEK_END) - omitted
     digest = sha256()
     file.seek(0)

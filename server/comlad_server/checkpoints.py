@@ -45,7 +45,8 @@ class Checkpoint:
 
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
-    totals: Mapping[str, Any] = field(default_factory=dict)  # `ServerTotals`, or only `seconds`
+    # The result of `ServerTotals.to_table`, or a table with only the key "seconds".
+    totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None  # the file that it was read from
 
 
@@ -57,7 +58,7 @@ class ServerTotals:
         self.unfinished = Totals(devices)  # the bytes of rounds that have no record
         self._earlier_setup: Mapping[str, Mapping[str, int | None]] = {}
         self.strangers = 0  # peers that were rejected before they joined
-        self._resumed: list[Mapping[str, int]] = []
+        self._restarts: list[Mapping[str, int]] = []
         self._seconds_before = 0.0
         self._started: float | None = None
 
@@ -76,7 +77,7 @@ class ServerTotals:
             "seconds": self.seconds,
             "traffic": self._traffic(),
             "strangers": self.strangers,
-            "resumed": list(self._resumed),
+            "resumed": list(self._restarts),
         }
 
     def restore(self, resumed: Checkpoint | None, again: int, summary: Mapping[str, Any]) -> None:
@@ -84,15 +85,16 @@ class ServerTotals:
 
         Args:
             resumed: The checkpoint that the run resumes from, if any.
-            again: The number of recorded rounds that are repeated.
-            summary: The earlier summary.json, or empty. Its traffic is newer than the checkpoint's.
+            again: The number of rounds that were recorded after the checkpoint, and are repeated.
+            summary: The summary.json from before the restart, or empty if there is none. Its byte
+                counts are preferred, because they are newer than those of the checkpoint.
         """
         table = {} if resumed is None else resumed.totals
         self._seconds_before = table.get("seconds", 0.0)
         self.strangers = table.get("strangers", 0)
         if resumed is not None:
             restart = {"round": resumed.snapshot.round, "again": again}
-            self._resumed = [*table.get("resumed", ()), restart]
+            self._restarts = [*table.get("resumed", ()), restart]
 
         traffic = summary or table.get("traffic", {})
         self._earlier_setup = traffic.get("setup", {})
@@ -102,8 +104,8 @@ class ServerTotals:
     def summary(self) -> dict[str, Any]:
         """The keys `resumed`, `setup` and `unfinished` of summary.json."""
         summary: dict[str, Any] = {}
-        if self._resumed:
-            summary["resumed"] = self._resumed
+        if self._restarts:
+            summary["resumed"] = self._restarts
         return summary | self._traffic()
 
     def _traffic(self) -> dict[str, Any]:
@@ -138,29 +140,29 @@ class Checkpoints:
 
     def __init__(self, directory: Path, prepared: Prepared, every: int, start: int = 0) -> None:
         self._directory = directory / "checkpoints"
-        self._run = {
+        self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
             "files": _file_digests(prepared.experiment),
             "data_crc32": _crc32(prepared.data),
         }
         self._every = every
-        self._saved = 0  # the round of the last checkpoint that this process has written
-        self._tried = start  # the round of the last attempt
+        self._last_saved_round = 0  # the round of the last checkpoint that this process has written
+        self._last_attempted_round = start  # the round of the last attempt
 
     def set_scales(self, prepared: Prepared) -> None:
         """Record the experiment with the feature scales that devices have reported."""
-        self._run["experiment"] = fixed_settings(prepared.experiment)
+        self._run_identity["experiment"] = fixed_settings(prepared.experiment)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint should be written after this many rounds.
 
-        With `at_the_end`, any round that this process has not saved yet makes one due.
+        With `at_the_end`, a checkpoint is due if this process has not saved that round yet.
         """
         if not self._every:
             return False
         if at_the_end:
-            return rounds > self._saved
-        return rounds // self._every > self._tried // self._every
+            return rounds > self._last_saved_round
+        return rounds // self._every > self._last_attempted_round // self._every
 
     def rounds(self) -> set[int]:
         """The rounds of the checkpoints on the disk."""
@@ -170,9 +172,10 @@ class Checkpoints:
     def save(self, checkpoint: Checkpoint) -> Path:
         """Write a checkpoint and return its path; of the earlier ones, only the newest is kept."""
         snapshot = checkpoint.snapshot
-        self._tried = snapshot.round  # after a failure, wait until the next one is due
+        # After a failure, wait until the next one is due.
+        self._last_attempted_round = snapshot.round
         header = {
-            **self._run,
+            **self._run_identity,
             "round": snapshot.round,
             "rounds_bytes": checkpoint.rounds_bytes,
             "summary": snapshot.summary,
@@ -185,7 +188,7 @@ class Checkpoints:
         path = checkpoint_path(self._directory.parent, snapshot.round)
         with POSTPONE_EXIT:
             write_checkpoint(path, header, snapshot.arrays)
-        self._saved = snapshot.round
+        self._last_saved_round = snapshot.round
 
         for old in list_checkpoints(self._directory)[_KEPT_CHECKPOINTS:]:
             remove_checkpoint(old)
@@ -234,7 +237,7 @@ def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | Non
 
 
 def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
-    """A suffix for an error message that names a usable older checkpoint, if any."""
+    """Return a suffix for an error message that suggests a usable older checkpoint, or ""."""
     for older in list_checkpoints(path.parent):
         if older.name < path.name:
             with suppress(ConfigError):
@@ -244,7 +247,7 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
 
 
 def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
-    """Remove drafts and the checkpoints of later rounds, which a resumed run writes again."""
+    """Remove partly written files, and the checkpoints from after `rounds` rounds."""
     for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
         match = re.fullmatch(r"round-(?P<round>\d{10})\.(npy|npz|draft)", path.name)
         if match and (path.suffix == ".draft" or int(match["round"]) > rounds):
@@ -289,7 +292,8 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
 
 def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
-    # `rounds` is checked last, because only [privacy] makes it a fixed setting.
+    # `rounds` is checked last: it is a fixed setting only with [privacy], so adding or removing
+    # that table should be reported instead.
     names = sorted({**present, **earlier}, key=lambda name: name == "rounds")
     for name in names:
         old = earlier.get(name)

@@ -195,7 +195,9 @@ class TestDamagedRun:
 
     @pytest.mark.sampled
     def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(checkpoint_files, "_FORMAT", checkpoint_files._FORMAT + 1)
+        monkeypatch.setattr(
+            checkpoint_files, "_FORMAT_VERSION", checkpoint_files._FORMAT_VERSION + 1
+        )
 
         self.assert_refused("rounds=8", resume=True)
 

@@ -220,7 +220,7 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.checkpoint_files._FORMAT", 7)
+            patch.setattr("comlad_server.checkpoint_files._FORMAT_VERSION", 7)
             save(tmp_path, 2)
 
         assert "format 7" in error_of(tmp_path)
@@ -284,7 +284,7 @@ def with_digest(path: Path) -> None:
 class TestALargeModel:
     @pytest.fixture(autouse=True)
     def every_model_is_large(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("comlad_server.checkpoint_files._LARGE_BYTES", 0)
+        monkeypatch.setattr("comlad_server.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
 
     def run(self, out: Path, rounds: int) -> bytes:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")

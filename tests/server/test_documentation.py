@@ -5,7 +5,7 @@ from pathlib import Path
 
 from run_events import metric_labels
 
-from comlad_server._events import _LINES
+from comlad_server._events import _LOG_TEMPLATES
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 
@@ -20,4 +20,4 @@ def test_has_all_events() -> None:
     rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
     special = {"round", "skipped", "stray", "stranger", "certificates", "table"}
-    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LINES, *special}
+    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOG_TEMPLATES, *special}

@@ -12,14 +12,20 @@ from comlad_server.dashboard._process import RunLink
 from comlad_server.dashboard._views import Views
 from comlad_server.side_process import run_side_process
 
-# The minimum lifetime, so that a browser that is still starting can show a short run.
+# The process lives at least this long, so that a browser that is still starting can show a short
+# run.
 _MIN_LIFETIME_S = 10.0
 # Time that slow browsers get to read the final view.
 _LAST_VIEW_S = 5.0
 
 
 def main(link: socket.socket, listener: str) -> None:
-    """Serve until the run ends; `listener` is the descriptor of the listening socket."""
+    """Serve the dashboard until the run ends, and then write dashboard.html.
+
+    Args:
+        link: The socket that connects this process to the process of the run.
+        listener: The file descriptor of the listening socket, as a command-line argument.
+    """
     earliest_exit = time.monotonic() + _MIN_LIFETIME_S
     run = RunLink(link)
     settings = run.settings
@@ -37,7 +43,8 @@ def main(link: socket.socket, listener: str) -> None:
         try:
             if directory is not None:
                 write_dashboard(directory)
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)  # for `Dashboard.hurry`
+                # From here on, the SIGTERM of `Dashboard.hurry` may end the wait for a browser.
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 if not run.exit_now:
                     server.has_shown_end.wait(max(earliest_exit - time.monotonic(), 0))
         finally:

@@ -1,8 +1,10 @@
 """Access control for the dashboard.
 
-On a loopback or public address anyone may read, but the Host header must be localhost or an IP
-address, which prevents DNS rebinding. On any other address a request needs the token from the
-printed URL, which is then stored in a cookie, or a watcher's certificate.
+On a loopback address, or with --dashboard-public, anyone may read the dashboard. The Host header
+must then be localhost or an IP address, which prevents DNS rebinding.
+
+Otherwise, a request needs either the token from the printed URL, which the browser then keeps in a
+cookie, or the certificate of a watcher (a client that monitors the run).
 """
 
 import ssl
@@ -40,7 +42,7 @@ class Access:
         return "access denied; open the URL with the token that the server printed at startup"
 
     def new_cookie(self, token: str, is_encrypted: bool) -> str:
-        """Return the Set-Cookie value for the correct token, otherwise an empty string."""
+        """Return the Set-Cookie header if `token` is correct, and otherwise an empty string."""
         if not self.token or not _equal(token, self.token):
             return ""
         # Lax rather than Strict, so that links from other sites work.
@@ -55,7 +57,7 @@ class TlsKeys:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._seen: FileTimes = ()
+        self._loaded_file_times: FileTimes = ()
         self._context: ssl.SSLContext
         self._revoked: set[int] = set()
         self._update()
@@ -76,9 +78,10 @@ class TlsKeys:
         return identity.role != "devices"
 
     def _update(self) -> None:
+        """Reload the files if they have changed. Only the first load raises for invalid files."""
         names = ("ca.pem", "cert.pem", "key.pem", "crl.pem")
         times = file_times(self._directory, *names)
-        if times == self._seen:
+        if times == self._loaded_file_times:
             return
 
         has_revocation_list = times[names.index("crl.pem")] is not None
@@ -92,11 +95,11 @@ class TlsKeys:
                 revocations = read_revocation_list(self._directory / "crl.pem", ca)
                 self._revoked.update(revocations.dates)
         except (OSError, ConfigError):  # the files may be only partly replaced
-            if not self._seen:
+            if not self._loaded_file_times:
                 raise
             return
         self._context = context
-        self._seen = times
+        self._loaded_file_times = times
 
 
 def _equal(one: str, other: str) -> bool:

@@ -17,22 +17,25 @@ from comlad.files import write_file
 from comlad.rounds import byzantine_devices
 from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
 
-_MEAN_ROUNDS = 10  # the number of rounds over which the measures of replies are averaged
-_SELECTION = ("best", "stopped_early")  # the keys of summary.json about model selection
+# The distance and the duration of a device's replies are averaged over this many rounds.
+_MEAN_ROUNDS = 10
+_SELECTION_KEYS = ("best", "stopped_early")  # the keys of summary.json about model selection
 _AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a plot may use
-# Downsampling frees a quarter of the rows, so that it need not run again in the next round.
+# Downsampling shrinks a curve to this share of its limit, so that it need not run in every round.
 _DOWNSAMPLED_SHARE = 0.75
 
-_Row = Mapping[str, float]  # from `Totals.row`
+_Row = Mapping[str, float]  # the named values of one round, as `Totals.row` returns them
 _SCRIPTS = ("text", "run", "curves", "distances", "devices", "dashboard")
 _STATIC = Path(__file__).with_name("static")
 
 
 def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> Path:
-    """Write a self-contained dashboard.html of these runs, and return its path.
+    """Write a self-contained dashboard.html of one or more runs, and return its path.
 
     Args:
-        out: The directory of the file (default: that of the first run).
+        directory: The directory of the first run.
+        others: The directories of further runs to show in the same file.
+        out: The directory in which the file is written (default: `directory`).
     """
     runs = [directory, *others]
     parent = os.path.commonpath([run.absolute().parent for run in runs])
@@ -43,7 +46,10 @@ def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> 
 
 
 def render(views: Sequence[dict[str, Any]] | None) -> str:
-    """Render the dashboard with embedded views; if None, it fetches them from the server."""
+    """Return the dashboard's HTML document, with the views of the runs embedded in it.
+
+    If `views` is None, the document instead fetches the views from the server that sent it.
+    """
     return Template(_read("dashboard.html")).substitute(
         style=_read("uplot/uPlot.min.css") + _read("dashboard.css"),
         licence=_read("uplot/LICENSE"),
@@ -80,11 +86,16 @@ class RunContents:
         self._clear()
 
     def view(self, status: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """Build the JSON view, with the server's live `status` if there is one.
+        """Read the run's new records, and return its view: the JSON data that a browser shows.
 
-        `byzantine` is None if the Byzantine devices are redrawn every round. `site_curve` has the
-        combined site metrics. `replies` is averaged over the last 10 measured rounds, because a
-        single round is mostly noise.
+        Args:
+            status: The status of a live run. If it is None, the status is read from the files.
+
+        Returns:
+            The view. Its key "byzantine" lists the Byzantine devices, or is None if they are
+                redrawn every round. "curve" holds the server's metrics, and "site_curve" holds the
+                combined metrics that the devices measured on their own data. "replies" is averaged
+                over the last 10 measured rounds, because a single round is mostly noise.
         """
         run = self._run
         with reading(run.directory):
@@ -92,7 +103,8 @@ class RunContents:
                 self._add(record)
             if not run.totals.rounds:
                 self._clear()
-            elif run.totals.sites.get("rounds") == run.totals.rounds:  # the final model
+            elif run.totals.sites.get("rounds") == run.totals.rounds:
+                # The devices have evaluated the final model, which no round record covers.
                 self._add_sites(run.totals.sites["metrics"])
 
             # Parse only [devices]: other components may require PyTorch.
@@ -112,20 +124,20 @@ class RunContents:
                 "status": status or run.status().to_json(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._sites.columns(),
-                "selection": {key: summary.get(key) for key in _SELECTION},
+                "selection": {key: summary.get(key) for key in _SELECTION_KEYS},
                 "replies": _means(replies),
             }
 
     def _clear(self) -> None:
         self._evaluated = Curve()
         self._sites = Curve()
-        self._axes = dict.fromkeys(_AXES, 0.0)  # after the last round
+        self._axes = dict.fromkeys(_AXES, 0.0)  # the position on each axis after the last round
         self._replies: deque[ReplyMeasures] = deque(maxlen=_MEAN_ROUNDS)
 
     def _add(self, record: RoundRecord) -> None:
         if record.round == 0:
             self._clear()
-        self._add_sites(record.sites)  # they describe the model before the round
+        self._add_sites(record.sites)  # site metrics describe the model before the round
         row = self._run.totals.row(record)
         self._evaluated.add(row, record.metrics)
         self._axes = {name: row[name] for name in _AXES}
@@ -138,15 +150,18 @@ class RunContents:
 
 
 class Curve:
-    """The rows of the evaluated rounds, or of all rounds if the server does not evaluate.
+    """The data of a plot, with one row of named values per round.
 
-    Beyond `limit` rows, rounds are grouped into ranges of 2, 4, 8, ... A range keeps each metric's
-    minimum, maximum and a NaN, so that a plot still shows every peak and gap.
+    A curve holds the evaluated rounds, or all rounds if the server does not evaluate the model.
+
+    When it has more than `limit` rows, it groups the rounds into ranges of 2, 4, 8, ... rounds. For
+    each range and metric, it keeps the rows with the minimum, with the maximum, and with the last
+    missing value, so that a plot still shows every peak and gap.
     """
 
     def __init__(self, limit: int = 1000) -> None:
         self._limit = limit
-        self._width = 1  # the number of rounds in a range
+        self._rounds_per_range = 1  # the number of rounds in a range
         self._metrics: tuple[str, ...] = ()
         self._rows: list[_Row] = []
 
@@ -154,7 +169,7 @@ class Curve:
         """Add the next round; `metrics` names the values that come from an evaluation."""
         if metrics and not self._metrics:  # drop the rounds before the first evaluation
             self._rows = []
-            self._width = 1
+            self._rounds_per_range = 1
         if metrics or not self._metrics:
             self._metrics = tuple(metrics)
             self._rows.append(row)
@@ -162,12 +177,12 @@ class Curve:
         if len(self._rows) > self._limit:
             self._downsample()
             target = _DOWNSAMPLED_SHARE * self._limit
-            while len(self._rows) > target and self._width <= row["rounds"]:
-                self._width *= 2
+            while len(self._rows) > target and self._rounds_per_range <= row["rounds"]:
+                self._rounds_per_range *= 2
                 self._downsample()
 
     def columns(self) -> dict[str, list[float | None]]:
-        """The values by name, in round order; None marks a missing value."""
+        """Return one list per name with its values in round order; None marks a missing value."""
         last_of_round = {row["rounds"]: row for row in self._rows}
         rows = last_of_round.values()
         columns: dict[str, list[float | None]] = {}
@@ -182,9 +197,12 @@ class Curve:
         return columns
 
     def _downsample(self) -> None:
+        """Keep only the first row, the last row, and the extremes and a gap of each range."""
         rows = self._rows
         kept = {0, len(rows) - 1}
-        ranges = groupby(range(len(rows)), key=lambda i: rows[i]["rounds"] // self._width)
+        ranges = groupby(
+            range(len(rows)), key=lambda i: rows[i]["rounds"] // self._rounds_per_range
+        )
         for _, group in ranges:
             indices = list(group)
             for name in self._metrics or ("update_norm",):
@@ -200,7 +218,7 @@ class Curve:
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:
-    """Average each measure by device, over the rounds that have it."""
+    """Average each device's distance and duration over the rounds in which they were measured."""
     means = {}
     if distances := [measures["distance"] for measures in rounds if "distance" in measures]:
         means["distance"] = _mean_distances(distances)
@@ -215,10 +233,12 @@ def _mean(values: Iterable[float | None]) -> float | None:
 
 
 def _mean_distances(rounds: Sequence[Sequence[float | None]]) -> list[float | None]:
-    """The mean distance of each device.
+    """Return each device's mean distance from the aggregate, or None if it was never measured.
 
-    Distances drift as training proceeds. The mean of a device that missed some rounds is therefore
-    rescaled by the ratio of the typical distance in all rounds to that in its own rounds.
+    `rounds[t][i]` is the distance of device i in round t. Distances drift as training proceeds, so
+    a device that missed some rounds would not be comparable with the others. Its mean is therefore
+    multiplied by (typical distance in all rounds) / (typical distance in the rounds in which it
+    replied). The typical distance is the mean of the rounds' medians.
     """
     medians = []
     for row in rounds:

@@ -44,7 +44,15 @@ _HEADERS = {
 
 
 class DashboardServer:
-    """Serves one request per connection. `keys` enables TLS."""
+    """The dashboard's HTTP server, which answers one request per connection.
+
+    Args:
+        document: The HTML document that is served at /.
+        views: Provides the list of runs and the view of each run.
+        access: Decides which requests may read the runs.
+        keys: The certificates for TLS, or None for plain HTTP.
+        is_healthy: Returns True while devices can connect to the run; it answers /health.
+    """
 
     def __init__(
         self,
@@ -129,7 +137,7 @@ class DashboardServer:
             connection.restart_timer()
 
     async def _authorize(self, request: web.BaseRequest) -> web.Response | None:
-        """Answer health checks, logins and refused requests; None if the request may see runs."""
+        """Answer a health check, a login or a refused request; return None for any other."""
         keys = self._keys
         if request.method not in ("GET", "HEAD"):
             return _text(405, "the dashboard is read-only")
@@ -191,23 +199,24 @@ class DashboardServer:
         response.force_close()
         self.streams += 1
         try:
-            seen = 0
+            sent_number = 0
             update = await asyncio.to_thread(view.next)
             await response.prepare(request)
-            with suppress(Exception):  # too late for a status code; the browser asks again
+            # After the headers, an error cannot be reported. The browser reconnects instead.
+            with suppress(Exception):
                 while request.method == "GET":
                     client.restart_timer()
-                    if update.number != seen:
+                    if update.number != sent_number:
                         await response.write(b"data: %b\n\n" % update.text)
                     else:
                         await response.write(_HEARTBEAT)
-                    seen = update.number
+                    sent_number = update.number
                     if update.is_last:
                         await response.write_eof()
                         self.has_shown_end.set()
                         break
                     client.timer.cancel()
-                    update = await asyncio.to_thread(view.next, seen, _HEARTBEAT_S)
+                    update = await asyncio.to_thread(view.next, sent_number, _HEARTBEAT_S)
         finally:
             self.streams -= 1
         return response
@@ -221,13 +230,13 @@ class _Connection(web.RequestHandler):
         super().__init__(server, loop=loop, max_field_size=_MAX_REQUEST_BYTES)
         self.client = client
         self.has_request = False
-        self._received = 0
+        self._received_bytes = 0
         self.timer = loop.call_later(_TIMEOUT_S, self.drop)
 
         context = None if keys is None else keys.context()
         handshake = loop.connect_accepted_socket(lambda: self, client, ssl=context)
-        self._start = loop.create_task(handshake)
-        self._start.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
+        self._handshake = loop.create_task(handshake)
+        self._handshake.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
 
     def is_open(self) -> bool:
         return self.client.fileno() >= 0
@@ -241,8 +250,8 @@ class _Connection(web.RequestHandler):
             self.client.shutdown(SHUT_RDWR)
 
     def data_received(self, data: bytes) -> None:
-        self._received += len(data)
-        if self._received > _MAX_REQUEST_BYTES:
+        self._received_bytes += len(data)
+        if self._received_bytes > _MAX_REQUEST_BYTES:
             self.drop()
         else:
             super().data_received(data)
@@ -270,11 +279,11 @@ def _text(status: int, text: str) -> web.Response:
 
 
 def _response(
-    body: bytes, kind: str, status: int = 200, headers: dict[str, str] | None = None
+    body: bytes, content_type: str, status: int = 200, headers: dict[str, str] | None = None
 ) -> web.Response:
     headers = _HEADERS | (headers or {})
     response = web.Response(
-        body=body, status=status, headers=headers, content_type=kind, charset="utf-8"
+        body=body, status=status, headers=headers, content_type=content_type, charset="utf-8"
     )
     response.force_close()
     return response

@@ -29,18 +29,27 @@ from comlad_server.side_process import SideProcess
 logger = logging.getLogger(__name__)
 
 _WILDCARDS = ("0.0.0.0", "[::]")
-# Time allowed after the run, for slow browsers and for writing dashboard.html.
-_END_S = 60.0
-# The timeout of a status request, and the minimum interval between two requests.
-_ANSWER_S = 2.0
-_INTERVAL_S = 0.5
+# The dashboard process gets this long after the run to serve browsers and write dashboard.html.
+_SHUTDOWN_TIMEOUT_S = 60.0
+# The dashboard waits this long for the run to answer a status request.
+_STATUS_TIMEOUT_S = 2.0
+# The minimum interval between two status requests.
+_STATUS_INTERVAL_S = 0.5
 
 
 class Dashboard:
-    """Binds HOST:PORT immediately; `start` begins serving.
+    """Starts and stops the process that serves the live dashboard.
 
-    Unless the address is loopback or `is_public` is set, requests need a token, and `keys`
-    enables TLS.
+    The constructor binds the address at once, so that a port in use is reported before the run
+    begins. Requests are answered only after `start`.
+
+    Args:
+        address: The HOST:PORT to listen on.
+        keys: The server's certificate directory. It enables TLS if requests need a token.
+        is_public: Serve without a token and without TLS, as on a loopback address.
+
+    Raises:
+        ConfigError: The address is invalid or cannot be bound.
     """
 
     def __init__(self, address: str, keys: Path | None = None, is_public: bool = False) -> None:
@@ -50,14 +59,14 @@ class Dashboard:
 
         host = address.rpartition(":")[0]
         port = self._listener.getsockname()[1]
-        is_open = is_public or is_loopback(address)
-        token = "" if is_open else secrets.token_urlsafe(16)
+        is_unrestricted = is_public or is_loopback(address)
+        token = "" if is_unrestricted else secrets.token_urlsafe(16)
         # The cookie's name includes the port, because all ports of a host share their cookies.
         self._access = {"token": token, "cookie": f"comlad-{port}"}
-        self._keys = None if is_open or keys is None else read_keys(keys, SERVER).directory
+        self._keys = None if is_unrestricted or keys is None else read_keys(keys, SERVER).directory
 
-        if host in _WILDCARDS or (is_open and not is_localhost_or_ip(host)):
-            host = "localhost" if is_open else socket.gethostname()
+        if host in _WILDCARDS or (is_unrestricted and not is_localhost_or_ip(host)):
+            host = "localhost" if is_unrestricted else socket.gethostname()
         scheme = "http" if self._keys is None else "https"
         query = f"?token={token}" if token else ""
         self.url = f"{scheme}://{host}:{port}/{query}"
@@ -114,6 +123,7 @@ class Dashboard:
         self._listener.close()
 
     def wait(self) -> None:
+        """Block until the dashboard process has exited."""
         if self._process is not None:
             self._process.wait()
 
@@ -127,10 +137,10 @@ class Dashboard:
         self._is_over = True
         self._exit_now = at_once
         if self._process is not None:
-            self._process.end(_END_S)
+            self._process.end(_SHUTDOWN_TIMEOUT_S)
 
     def hurry(self) -> None:
-        """Interrupt the wait of `end`, which runs in a different thread."""
+        """Make a call of `end` that is waiting for a browser, in another thread, return early."""
         if self._process is not None and self._is_over:
             self._process.kill(signal.SIGTERM)
 
@@ -158,7 +168,7 @@ class RunLink:
         self.is_over = threading.Event()
         self.exit_now = True  # do not wait for a browser to show the final view
         self._state: dict[str, Any] = {"is_healthy": True, "status": None}
-        self._asked_s = -math.inf
+        self._last_request_s = -math.inf
         self._answered = threading.Event()
 
     def follow(self) -> None:
@@ -168,7 +178,7 @@ class RunLink:
                 self._state |= json.loads(line)
                 self._answered.set()
 
-        if "exit_now" not in self._state:  # killed
+        if "exit_now" not in self._state:  # the run was killed before it sent its final state
             self._state["is_healthy"] = False
             if self._state["status"] is not None:
                 self._state["status"] |= {"state": "stopped", "reason": "the server was killed"}
@@ -176,22 +186,23 @@ class RunLink:
         self.is_over.set()
 
     def is_healthy(self) -> bool:
-        return bool(self._ask()["is_healthy"])
+        return bool(self._fetch_state()["is_healthy"])
 
     def status(self) -> dict[str, Any] | None:
         """The status of the live run; None if it must be read from the files."""
-        status: dict[str, Any] | None = self._ask()["status"]
+        status: dict[str, Any] | None = self._fetch_state()["status"]
         return status
 
-    def _ask(self) -> dict[str, Any]:
-        # Rate-limited, so that a flood of requests cannot slow down the run.
+    def _fetch_state(self) -> dict[str, Any]:
+        # Requests are rate-limited, so that a flood of HTTP requests cannot slow down the run.
+        # Between two requests, the previous answer is returned.
         now = time.monotonic()
-        if now >= self._asked_s + _INTERVAL_S and not self.is_over.is_set():
-            self._asked_s = now
+        if now >= self._last_request_s + _STATUS_INTERVAL_S and not self.is_over.is_set():
+            self._last_request_s = now
             self._answered.clear()
             with suppress(OSError):  # the run has just ended
                 self._socket.sendall(b"\n")
-                self._answered.wait(_ANSWER_S)
+                self._answered.wait(_STATUS_TIMEOUT_S)
         return self._state
 
 

@@ -1,4 +1,8 @@
-"""JSON views of runs, shared by all browsers. Files are read on demand, at most once a second."""
+"""The JSON views of runs, which all browsers share.
+
+A view is the data that the dashboard shows for one run. It is rebuilt from the run's files only
+when a browser asks for it, and at most once a second.
+"""
 
 import json
 import math
@@ -19,7 +23,8 @@ from comlad_server.dashboard._contents import RunContents, find_runs
 _INTERVAL_S = 1.0
 # Each read is followed by a pause of this many times its duration.
 _PAUSE_FACTOR = 5
-# Deep enough to find out/reproduction/fig4/runs/KEY below out.
+# Runs are searched up to this many levels below the root. With the root `out`, this depth reaches
+# `out/reproduction/fig4/runs/KEY`.
 _MAX_DEPTH = 4
 _MAX_CACHED_VIEWS = 16
 _UNFINISHED = ("waiting", "training")
@@ -31,7 +36,13 @@ _Entry = dict[str, Any]
 
 
 class Update(NamedTuple):
-    """A view as JSON; `number` increases with every change."""
+    """One version of a run's view.
+
+    Attributes:
+        number: The version number, which starts at 1 and increases whenever the view changes.
+        text: The view as UTF-8 encoded JSON.
+        is_last: True if the live run had ended when the view was built, so no update follows.
+    """
 
     number: int
     text: bytes
@@ -44,7 +55,14 @@ class _ListedRun(NamedTuple):
 
 
 class Views:
-    """The runs below `root`. `run` is the live run, if any; `is_over` is set when it ends."""
+    """Lists the runs below a directory, and provides their views; safe to use from any thread.
+
+    Args:
+        root: The directory that is searched for runs.
+        run: The directory of the live run, or None if there is none.
+        status: Returns the current status of the live run.
+        is_over: An event that the caller sets when the live run has ended.
+    """
 
     def __init__(
         self, root: Path, run: Path | None, status: Status, is_over: threading.Event
@@ -56,30 +74,30 @@ class Views:
         self._lock = threading.Lock()
         self._next_refresh_s = -math.inf
         self._runs: dict[str, Path] = {}  # by id
-        self._list = b""
-        self._listed: dict[Path, _ListedRun] = {}
+        self._list_json = b""
+        self._entry_cache: dict[Path, _ListedRun] = {}
 
         def new_view(id: str, directory: Path) -> RunView:
             if directory == live:
                 return RunView(id, directory, status=status, is_over=is_over)
             return RunView(id, directory, status=lambda: None, is_over=is_over)
 
-        self._view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
+        self._get_view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
 
     def list(self) -> bytes:
-        """All runs as JSON, newest first."""
+        """Return the list of all runs as JSON, with the most recently modified run first."""
         with self._lock:
             self._refresh()
-            return self._list
+            return self._list_json
 
     def find(self, id: str) -> "RunView | None":
-        """The view of the run with this id, which is its path below the root; None if unknown."""
+        """Return the view of a run, or None if it is unknown. An id is a path below the root."""
         with self._lock:
             if id not in self._runs:
                 self._refresh()
             if id not in self._runs:
                 return None
-            return self._view(id, self._runs[id])
+            return self._get_view(id, self._runs[id])
 
     def _refresh(self) -> None:
         started_s = time.monotonic()
@@ -89,16 +107,18 @@ class Views:
         self._runs = self._scan()
         listed = {}
         for id, directory in self._runs.items():
-            with suppress(OSError, ValueError, KeyError, ConfigError):  # it is being written
-                listed[directory] = self._list_run(id, directory)
-        self._listed = listed
+            # The files of a run that is just starting may be missing or incomplete, so that reading
+            # or parsing them fails. Such a run is left out until a later refresh.
+            with suppress(OSError, ValueError, KeyError, ConfigError):
+                listed[directory] = self._read_entry(id, directory)
+        self._entry_cache = listed
 
         newest_first = sorted(listed.values(), key=lambda run: run.file_times, reverse=True)
-        self._list = json.dumps([run.entry for run in newest_first]).encode()
+        self._list_json = json.dumps([run.entry for run in newest_first]).encode()
         self._next_refresh_s = _next_refresh(started_s)
 
     def _scan(self) -> dict[str, Path]:
-        """The run directories by id, without symbolic links that point outside the root."""
+        """Map run ids to directories, skipping symbolic links that point outside the root."""
         runs = {}
         for path in find_runs(self._root, self._depth):
             directory = path.resolve()
@@ -108,16 +128,17 @@ class Views:
                 runs[str(directory.relative_to(self._root))] = directory
         return runs
 
-    def _list_run(self, id: str, directory: Path) -> _ListedRun:
+    def _read_entry(self, id: str, directory: Path) -> _ListedRun:
         modified = file_times(directory, "rounds.jsonl", "summary.json")
         times = tuple(time_ns or 0 for time_ns in modified)
 
-        cached = self._listed.get(directory)
-        # The files of a killed run do not change, so always reread unfinished runs.
+        cached = self._entry_cache.get(directory)
+        # A killed run changes its state without changing its files, so the cache is used only for
+        # runs that have ended.
         if cached and cached.file_times == times and cached.entry["state"] not in _UNFINISHED:
             entry = cached.entry
         else:
-            entry = _summary_entry(directory) or self._view(id, directory).entry()
+            entry = _summary_entry(directory) or self._get_view(id, directory).entry()
         return _ListedRun(times, {"id": id, **entry})
 
 
@@ -135,7 +156,12 @@ class RunView:
         self._update = Update(0, b"", is_last=False)
 
     def next(self, seen: int = 0, timeout_s: float = 0.0) -> Update:
-        """Return the newest update, waiting up to `timeout_s` for one newer than `seen`."""
+        """Return the newest update, after waiting up to `timeout_s` for the view to change.
+
+        Args:
+            seen: The `Update.number` that the caller already has, or 0 if it has none.
+            timeout_s: The longest wait. After a timeout, the unchanged update is returned.
+        """
         end = time.monotonic() + timeout_s
         while True:
             with self._lock:
@@ -145,10 +171,15 @@ class RunView:
             now = time.monotonic()
             if update.number != seen or update.is_last or now >= end:
                 return update
-            self._is_over.wait(max(min(end, next_refresh_s) - now, 0.0))
+            # Sleep until the next refresh, but wake up early if the run ends.
+            sleep_s = max(min(end, next_refresh_s) - now, 0.0)
+            self._is_over.wait(sleep_s)
 
     def entry(self) -> _Entry:
-        """The run's entry in the list of runs, without its id."""
+        """Return the run's entry in the list of runs, without its id.
+
+        "rounds" is the number of planned rounds, and "closed" is the number of completed ones.
+        """
         with self._lock:
             self._refresh()
             status = self._view["status"]
@@ -158,7 +189,8 @@ class RunView:
     def _refresh(self) -> None:
         started_s = time.monotonic()
         is_last = self._is_over.is_set()
-        if started_s < self._next_refresh_s and is_last == self._update.is_last:
+        has_just_ended = is_last != self._update.is_last
+        if started_s < self._next_refresh_s and not has_just_ended:
             return
 
         self._view = {"id": self._id, **self._contents.view(self._status())}
@@ -171,7 +203,7 @@ class RunView:
 
 
 def _next_refresh(started_s: float) -> float:
-    """The time of the next read, chosen to leave most of the CPU to the run."""
+    """Return the earliest time of the next read, which leaves most of the CPU to the run."""
     now = time.monotonic()
     return now + max(_INTERVAL_S, _PAUSE_FACTOR * (now - started_s))
 

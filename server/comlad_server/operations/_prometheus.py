@@ -116,7 +116,10 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
         return {direction: counts.get("message", 0) for direction, counts in device.bytes.items()}
 
     def claimed_metrics(device: DeviceStatus) -> dict[str, float]:
-        """Only the combined metrics; otherwise one device could add series forever."""
+        """Return the device's values of the metrics that the server combines over devices.
+
+        Other names are dropped, because one device could otherwise add time series without limit.
+        """
         return {
             name: value
             for name, value in device.claimed.get("metrics", {}).items()
@@ -168,9 +171,10 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
 
 
 def _metric(name: str, text: str, values: Any, labels: Sequence[str] = ()) -> Metric:
-    """A counter if the name ends with _total, otherwise a gauge.
+    """Build a metric family: a counter if the name ends with _total, and otherwise a gauge.
 
-    `values` has one level of mappings for each label. A value of None is left out.
+    Without labels, `values` is a number. Each label adds one level of mappings, whose keys are the
+    values of that label. Numbers that are None are left out.
     """
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     family = kind(f"comlad_{name}", text, labels=labels)

@@ -25,9 +25,10 @@ from comlad_server.operations._prometheus import serve_metrics
 from comlad_server.operations._tracker import StatusTracker
 
 _MAX_WATCHERS = 16
-# The minimum interval between two messages to a watcher. It grows with a status above this size
-# (about 1,000 devices), because encoding blocks the event loop: for 0.2 s with 10,000 devices.
+# The minimum interval between two messages to a watcher (a client that monitors the run).
 _INTERVAL_S = 0.5
+# Above this size (about 1,000 devices), the interval grows in proportion to the status, because
+# encoding a status blocks the event loop. With 10,000 devices, that takes 0.2 s.
 _LARGE_STATUS_BYTES = 400_000
 # Time that watchers get to read the last message.
 _FINISH_S = 1.0
@@ -36,11 +37,15 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _WATCH = pb.DESCRIPTOR.services_by_name["WatchService"].full_name
 _TRAINING = training_pb2.DESCRIPTOR.services_by_name["TrainingService"].full_name
 _HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
-_CHECKED = ("", _TRAINING, _WATCH)  # the names that a health check may ask for
+_HEALTH_CHECK_NAMES = ("", _TRAINING, _WATCH)  # the names that a health check may ask for
 
 
 class Operations:
-    """Runs the services. `observe` passes an event to them and to `observers`."""
+    """Runs the monitoring services of one run.
+
+    The server reports each event to `observe`, which passes it to the status tracker, to the
+    `observers` and to the health check.
+    """
 
     def __init__(
         self,
@@ -58,7 +63,7 @@ class Operations:
         self._dashboard = dashboard
         self._is_healthy = False  # whether devices can connect
         self._metrics_address: str | None = None
-        self._tables: asyncio.Task[None] | None = None
+        self._table_task: asyncio.Task[None] | None = None
         self.observe = fan_out([tracker.observe, *observers, self._observe_end])
 
     async def start(self, server: grpc.aio.Server, address: str) -> None:
@@ -85,7 +90,7 @@ class Operations:
             stack.push_async_callback(self.end)
 
             if self._options.table_s is not None:
-                self._tables = asyncio.create_task(self._log_tables(self._options.table_s))
+                self._table_task = asyncio.create_task(self._log_tables(self._options.table_s))
             monitor = asyncio.create_task(self._peers.monitor(self.observe))
             stack.callback(monitor.cancel)
             yield
@@ -112,9 +117,9 @@ class Operations:
 
     async def end(self) -> None:
         """Tell watchers how the run ended, and stop logging tables; metrics remain available."""
-        if self._tables is not None:
-            self._tables.cancel()
-            self._tables = None
+        if self._table_task is not None:
+            self._table_task.cancel()
+            self._table_task = None
             log_table(self._tracker.status())
         await self._watch.end()
 
@@ -191,9 +196,9 @@ class WatchService:
             if is_last:
                 return
 
-            intervals = max(len(self._encoded) / _LARGE_STATUS_BYTES, 1)
+            size_factor = max(len(self._encoded) / _LARGE_STATUS_BYTES, 1)
             with suppress(TimeoutError):
-                async with asyncio.timeout(intervals * _INTERVAL_S):
+                async with asyncio.timeout(size_factor * _INTERVAL_S):
                     await self._run_is_over.wait()
 
     def _update_encoded(self) -> None:
@@ -223,15 +228,15 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self._run_is_over.set()
 
     async def Check(self, request: HealthCheckRequest, context: _Context) -> Health:
-        if request.service not in _CHECKED:
+        if request.service not in _HEALTH_CHECK_NAMES:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
         return Health(status=Health.NOT_SERVING if self._run_is_over.is_set() else Health.SERVING)
 
     async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:
-        if request.service not in _CHECKED:
+        if request.service not in _HEALTH_CHECK_NAMES:
             await context.write(Health(status=Health.SERVICE_UNKNOWN))
         elif not self._run_is_over.is_set():
             await context.write(Health(status=Health.SERVING))
         await self._run_is_over.wait()
-        if request.service in _CHECKED:
+        if request.service in _HEALTH_CHECK_NAMES:
             await context.write(Health(status=Health.NOT_SERVING))

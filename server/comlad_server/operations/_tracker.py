@@ -30,7 +30,8 @@ class StatusTracker:
         resumed: Checkpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.changes = 0  # the number of events; the status changes only when this does
+        # The number of events so far. Readers compare it to find out whether the status changed.
+        self.changes = 0
         self._clock = clock
         self._lock = threading.Lock()
         self._name = experiment.name
@@ -38,22 +39,27 @@ class StatusTracker:
         self._state = RunState.WAITING
         self._reason = ""
 
-        # Separate from the session's totals, which change without holding the lock.
+        # The tracker keeps its own totals, because the session changes its totals without this
+        # lock.
         self._totals = Totals(experiment.devices.count)
+        # These events are counted by name. "stranger" is a rejected connection, and "repeated" is a
+        # round that stays open because it cannot be completed yet.
         self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
         if resumed is not None:
             self._totals = resumed.snapshot.totals()
             self._faults["stranger"] = resumed.totals.get("strangers", 0)
-        self._checkpoint: int | None = None
+        self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
 
-        self._samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)  # at most one a second
+        # At most one sample is taken per second.
+        self._speed_samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)
         self._ended_s: float | None = None
 
         self._connected: set[int] = set()
         self._late: set[int] = set()
-        self._peers: dict[int, str] = {}
-        self._reasons: dict[int, str] = {}  # including those not yet recorded
+        self._peer_addresses: dict[int, str] = {}
+        # Each device's latest fault, including faults that are not in a round record yet.
+        self._reasons: dict[int, str] = {}
 
     def observe(self, event: Event) -> None:
         with self._lock:
@@ -64,10 +70,13 @@ class StatusTracker:
             self.changes += 1
 
     def restore(self, records: Iterable[RoundRecord], unfinished: dict[str, Any] | None) -> None:
-        """Add the rounds of a finished run to the status."""
+        """Add the rounds of a finished run to the status.
+
+        `unfinished` holds the byte counts of rounds that were opened but never recorded, if any.
+        """
         for record in records:
             self.observe({"event": "round", "record": record})
-        if unfinished:  # the records of a finished run have no bytes by device either
+        if unfinished:  # a finished run keeps only the total bytes, not those of each device
             self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
 
     def status(self) -> RunStatus:
@@ -77,7 +86,7 @@ class StatusTracker:
                 faults={**status.faults, **self._faults},
                 devices=tuple(self._with_connection(device) for device in status.devices),
                 rounds_per_second=self._speed(),
-                checkpoint_round=self._checkpoint,
+                checkpoint_round=self._checkpoint_round,
                 certificates=self._certificates,
             )
 
@@ -89,8 +98,8 @@ class StatusTracker:
                 self._state = RunState.TRAINING
                 self._reason = ""
                 now = self._clock()
-                if not self._samples or now - self._samples[-1].time_s >= 1:
-                    self._samples.append(_SpeedSample(now, self._totals.rounds))
+                if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
+                    self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
             case "unfinished":  # rounds without a record
                 self._totals.add_bytes(event["traffic"])
             case "repeated":
@@ -98,7 +107,7 @@ class StatusTracker:
             case "certificates":
                 self._certificates = event["expires"]
             case "checkpoint" | "resumed":
-                self._checkpoint = event["round"]
+                self._checkpoint_round = event["round"]
             case "waiting":
                 self._state = RunState.WAITING
                 self._reason = f"waiting for {format_devices(event['devices'])}"
@@ -120,7 +129,7 @@ class StatusTracker:
                 self._late = self._connected.intersection(devices)
             case "ready":
                 self._connected.update(devices)
-                self._peers |= dict.fromkeys(devices, printable(unquote(event["peer"])))
+                self._peer_addresses |= dict.fromkeys(devices, printable(unquote(event["peer"])))
             case "gone":
                 self._connected.difference_update(devices)
                 self._late.difference_update(devices)
@@ -133,14 +142,14 @@ class StatusTracker:
         return status._replace(
             connected=status.device in self._connected,
             late=status.device in self._late,
-            peer=self._peers.get(status.device, ""),
+            peer=self._peer_addresses.get(status.device, ""),
             reason=self._reasons.get(status.device, status.reason),
         )
 
     def _speed(self) -> float | None:
         """Rounds per second since the oldest sample; None if no time has passed."""
         now = self._clock() if self._ended_s is None else self._ended_s
-        if not self._samples or now <= self._samples[0].time_s:
+        if not self._speed_samples or now <= self._speed_samples[0].time_s:
             return None
-        oldest = self._samples[0]
+        oldest = self._speed_samples[0]
         return (self._totals.rounds - oldest.closed_rounds) / (now - oldest.time_s)
