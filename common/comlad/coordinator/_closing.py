@@ -246,11 +246,11 @@ class RoundWait:
         if missing:
             overdue = self._mark_late(now)
             actions.append(DeadlineMissed(cohort.round, missing, now - self.opened_at, overdue))
-        if too_few is None or self._policy.may_skip(cohort):
+        if too_few is None or self._is_skipped(now):
             return [*actions, MayClose()]
 
         reason = f"round {cohort.round}: {too_few.reason}"
-        if self._is_anyone_active(now):
+        if self._is_anyone_active(now) and not self._devices.skips_rounds:
             self._repeats_left = self._devices.repeats  # only deadlines without progress count
         if self._devices.too_few == "stop" or not self._repeats_left or not missing:
             if missing:
@@ -260,6 +260,18 @@ class RoundWait:
         actions.append(Extended(cohort.round, missing, reason, self._repeats_left))
         self._extend(now)
         return actions
+
+    def _is_skipped(self, now: float) -> bool:
+        """Return True if a round with too few updates closes at its deadline without a step.
+
+        A sampled round is first extended for devices that are still at work. Otherwise a silent
+        attacker could use up every round that also draws a slow honest device.
+        """
+        devices = self._devices
+        if self._policy.is_declined(self._cohort) or not devices.skips_rounds:
+            return self._policy.may_skip(self._cohort)
+        is_patient = devices.too_few == "repeat" and devices.deadline_s is None
+        return not (is_patient and self._repeats_left and self._is_anyone_active(now))
 
     def _mark_late(self, now: float) -> list[Process]:
         """Excuse the awaited devices in later rounds, and return the processes that still owe."""

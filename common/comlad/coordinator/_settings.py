@@ -62,7 +62,8 @@ class Devices(Validated):
             once this many have been connected for `deadline_s` (or 10 s if that is unset).
         too_few: The action when a round has too few replies at its deadline. "repeat" extends the
             round by another deadline, "stop" ends the run, and "skip" leaves the model unchanged.
-            With `per_round`, "repeat" acts like "skip".
+            With `per_round`, "repeat" acts like "skip", except that without `deadline_s` it first
+            extends the round while a missing device is still at work.
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
         missing: How a missing device is counted. "slow" assumes that it is honest, so f stays the
             same, and a round needs more than 2f updates. "fault" assumes that it is Byzantine, and

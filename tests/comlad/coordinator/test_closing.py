@@ -392,6 +392,29 @@ class TestTooFewReplies:
         assert driver.proceeds_at() == closes_at
         assert "quorum" in driver.too_few().reason
 
+    def test_extend_a_sampled_round_that_needs_a_slow_device(self) -> None:
+        """Otherwise one silent attacker could use up the rounds."""
+        driver = Driver(count=4, tolerate=1, per_round=4).open()
+        driver.reply(0, 1)
+
+        driver.work(2, 200, computes=True)
+        assert not driver.actions(events.MayClose)
+        driver.reply(2)
+
+        driver.proceeds_at()
+        assert driver.tally().devices == (0, 1, 2)
+
+    def test_skip_a_sampled_round_once_its_repeats_are_used_up(self) -> None:
+        driver = Driver(count=4, tolerate=1, per_round=4, repeats=2).open()
+        driver.reply(0, 1)
+
+        for _ in range(3):
+            driver.work(2, 200, computes=True)
+
+        assert driver.actions(events.MayClose)
+        assert len(driver.actions(events.Extended)) == 2
+        driver.too_few()
+
     def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
         driver = self.opened()
         driver.decline(2, 3)
