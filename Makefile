@@ -13,6 +13,7 @@ NVFLARE ?= 2.9.0
 CONSTRAINTS ?= constraints.txt
 INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 TESTS ?= tests
+SEEDS ?= 20000
 # Many long tests wait for other processes, so they use more workers than CI has cores.
 LONG_WORKERS ?= 4
 # Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
@@ -21,7 +22,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks privacy reproduction robustness stragglers tables clean \
-  constraints coverage dist hooks proto-baseline reference
+  constraints coverage dist hooks proto-baseline reference simulate
 .PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
@@ -45,6 +46,7 @@ help:
 	@echo "make dist    build and check the wheel and the sdist in dist/"
 	@echo "make docs    build the documentation site in out/site/html/index.html"
 	@echo "make fuzz    send a million mutated messages: two minutes"
+	@echo "make simulate      run SEEDS=20000 seeds of the fault simulator, or replay SEED=N"
 	@echo "make robustness    write docs/results/robustness: ten minutes"
 	@echo "make audits  write docs/results/audits: ten minutes"
 	@echo "make backdoors     write docs/results/backdoors: half an hour, installs PyTorch"
@@ -182,6 +184,10 @@ docs: $(VENV)/.lab $(VENV)-docs/.installed
 
 fuzz: $(VENV)/.dev
 	$(BIN)/python tests/fuzz.py
+
+simulate: $(VENV)/.dev
+	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) \
+	  $(addprefix --bug ,$(BUG))
 
 audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images" \

@@ -1,0 +1,13 @@
+"""A deterministic fault simulator for the promises in docs/concepts/threat-model.md.
+
+The real server and the real device clients run in one thread, on a virtual clock and an in-memory
+network. One seed determines the experiment, the attackers and the faults, so a failure replays
+exactly. Read the modules in this order:
+
+- `scenario`: the experiment and the sites of a seed;
+- `faults` and `attackers`: the accidents and the misuses of the protocol;
+- `oracles`: the promises, as checks;
+- `simulation`: one run, from the first fault to the verdict;
+- `programs`, `network` and `machine`: the simulated world;
+- `bugs`: known bugs that can be put back, to test the simulator itself.
+"""

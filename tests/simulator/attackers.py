@@ -1,0 +1,132 @@
+"""Attackers: real device clients whose outgoing messages are dropped, delayed or replaced.
+
+A tactic applies to one kind of message. To add one, write a coroutine and list it in `TACTICS`.
+Attackers keep attacking after the faults have stopped.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+from typing import NamedTuple
+
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import DECLINED, WORKING, ends_reply
+from simulator.network import Call
+
+
+class Attacker:
+    """Intercepts the Train streams of one site.
+
+    Attributes:
+        wants_to_stay_away: The site does not connect unless a first start needs it.
+    """
+
+    def __init__(self, tactics: Sequence[str], rng: Random, log: Callable[[str], None]) -> None:
+        self.rng = rng
+        self.wants_to_stay_away = False
+        self.has_lied_in_ready = False
+        self.earlier_replies: list[bytes] = []
+        self._tactics = tactics
+        self._log = log
+        self._attack_rate = rng.choice([0.5, 0.8, 1.0])
+
+    async def intercept(self, call: Call, message: bytes) -> None:
+        kind = _kind_of(message)
+        names = [name for name in self._tactics if TACTICS[name].kind == kind]
+        if names and self.rng.random() < self._attack_rate:
+            name = self.rng.choice(names)
+            self._log(f"attacks: {name}")
+            await TACTICS[name].apply(self, call, message)
+        else:
+            await call.send(message)
+        if kind == "reply":
+            self.earlier_replies.append(message)
+
+
+def _kind_of(message: bytes) -> str:
+    """The name of a message's event. The last chunk of a reply counts as the reply."""
+    if message in (WORKING, DECLINED):
+        return "notice"
+    event = str(pb.TrainRequest.FromString(message).WhichOneof("event"))
+    return "reply" if event == "chunk" and ends_reply(message) else event
+
+
+async def _drop(attacker: Attacker, call: Call, message: bytes) -> None:
+    pass
+
+
+async def _trickle(attacker: Attacker, call: Call, message: bytes) -> None:
+    """Deliver a message just before, or just after, the server would give up on it."""
+    await asyncio.sleep(attacker.rng.choice([3, 12, 55, 65]))
+    await call.send(message)
+
+
+async def _work_forever(attacker: Attacker, call: Call, message: bytes) -> None:
+    while True:  # until the call ends
+        await call.send(WORKING)
+        await asyncio.sleep(10)
+
+
+async def _decline(attacker: Attacker, call: Call, message: bytes) -> None:
+    await call.send(DECLINED)
+    request = pb.TrainRequest.FromString(message)
+    if request.HasField("reply"):
+        del request.reply.parts[:]
+        await call.send(request.SerializeToString())
+
+
+async def _rejoin(attacker: Attacker, call: Call, message: bytes) -> None:
+    await asyncio.sleep(attacker.rng.choice([2, 8, 40]))
+    call.connection.cut()
+
+
+async def _vanish(attacker: Attacker, call: Call, message: bytes) -> None:
+    attacker.wants_to_stay_away = True
+    call.connection.cut()
+
+
+async def _send_stale_reply(attacker: Attacker, call: Call, message: bytes) -> None:
+    await call.send(attacker.rng.choice(attacker.earlier_replies or [message]))
+
+
+async def _send_twice(attacker: Attacker, call: Call, message: bytes) -> None:
+    await call.send(message)
+    await asyncio.sleep(attacker.rng.choice([0, 0.05, 1]))
+    await call.send(message)
+
+
+async def _send_invalid_reply(attacker: Attacker, call: Call, message: bytes) -> None:
+    request = pb.TrainRequest.FromString(message)
+    for part in request.reply.parts:
+        part.values += b"!"
+    await call.send(request.SerializeToString() if request.HasField("reply") else message[:-1])
+
+
+async def _claim_samples(attacker: Attacker, call: Call, message: bytes) -> None:
+    """Put a huge count into Ready, but only once: a first start waits for a valid Ready."""
+    request = pb.TrainRequest.FromString(message)
+    if not attacker.has_lied_in_ready:
+        request.ready.samples.append(10**9)
+    attacker.has_lied_in_ready = True
+    await call.send(request.SerializeToString())
+
+
+class Tactic(NamedTuple):
+    kind: str  # of the messages that it replaces
+    apply: Callable[[Attacker, Call, bytes], Awaitable[None]]
+
+
+TACTICS = {
+    "silence": Tactic("reply", _drop),
+    "trickle": Tactic("reply", _trickle),
+    "endless working": Tactic("reply", _work_forever),
+    "decline": Tactic("reply", _decline),
+    "rejoin": Tactic("reply", _rejoin),
+    "vanish": Tactic("reply", _vanish),
+    "stale reply": Tactic("reply", _send_stale_reply),
+    "double reply": Tactic("reply", _send_twice),
+    "invalid reply": Tactic("reply", _send_invalid_reply),
+    "count in Ready": Tactic("ready", _claim_samples),
+    "ignore the final model": Tactic("report", _drop),
+    "withhold state": Tactic("state_chunk", _drop),
+}

@@ -1,0 +1,99 @@
+"""Bugs that the product once had. Putting one back shows that the simulator would find it."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from comlad.coordinator import Coordinator, TallyPolicy, events
+from comlad.coordinator._closing import RoundWait
+from comlad.coordinator._final import FinalWait
+from comlad.coordinator._start import StartPolicy
+from comlad.coordinator._stragglers import DelayAccount
+from comlad.wire import parse_ready
+from comlad_device.script import ScriptProcess
+
+_Patch = AbstractContextManager[object]
+
+
+def _absence_lowers_f() -> _Patch:
+    original = TallyPolicy._f
+
+    def lowered(policy: TallyPolicy, counts: Any) -> int:
+        largest_minority = max(counts.counted - 1, 0) // 2
+        return min(original(policy, counts), largest_minority)
+
+    return patch.object(TallyPolicy, "_f", lowered)
+
+
+def _result_of_older_model() -> _Patch:
+    """A device identifies its script's cached result only by the round number."""
+    original = ScriptProcess.start
+
+    def start(script: ScriptProcess, round: int, base: bytes, *vectors: Any) -> None:
+        original(script, round, b"", *vectors)
+
+    return patch.object(ScriptProcess, "start", start)
+
+
+def _ban_for_missing_state() -> _Patch:
+    original = Coordinator.handle
+
+    def handle(coordinator: Coordinator, event: events.Event, now: float | None = None) -> Any:
+        if isinstance(event, events.Suspended):
+            event = events.Banned(event.device, "silent in an audit", first_round=0)
+        return original(coordinator, event, now)
+
+    return patch.object(Coordinator, "handle", handle)
+
+
+def _uncapped_counts() -> _Patch:
+    return patch("comlad.aggregation._weighting._default_cap", lambda *_: 1.0)
+
+
+def _unnoticed_skips() -> _Patch:
+    return patch("comlad.runs._reader._max_skipped", lambda _: 1.0)
+
+
+@contextmanager
+def _count_in_ready() -> Iterator[None]:
+    """The server accepts a script's count in Ready, which does harm only without the cap."""
+
+    def parse(*arguments: Any, **options: Any) -> Any:
+        options["is_script"] = False
+        return parse_ready(*arguments, **options)
+
+    with patch("comlad_server._service.parse_ready", parse), _uncapped_counts():
+        yield
+
+
+def _resume_waits_for_everybody() -> _Patch:
+    original = StartPolicy.__init__
+    return patch.object(StartPolicy, "__init__", lambda self, table, _: original(self, table, None))
+
+
+def _unreported_delay() -> _Patch:
+    return patch.object(DelayAccount, "_report", lambda *_: None)
+
+
+def _endless_final_wait() -> _Patch:
+    """The server waits for a confirmation until [devices] final_wait_s, even without progress."""
+    return patch.object(FinalWait, "_expiries", lambda self: dict.fromkeys(self.missing, 1e9))
+
+
+def _slow_site_dropped() -> _Patch:
+    return patch.object(RoundWait, "_has_no_limit", lambda *_: False)
+
+
+BUGS: dict[str, Callable[[], _Patch]] = {
+    "absence-lowers-f": _absence_lowers_f,
+    "result-of-older-model": _result_of_older_model,
+    "ban-for-missing-state": _ban_for_missing_state,
+    "uncapped-counts": _uncapped_counts,
+    "unnoticed-skips": _unnoticed_skips,
+    "count-in-ready": _count_in_ready,
+    "resume-waits-for-everybody": _resume_waits_for_everybody,
+    "unreported-delay": _unreported_delay,
+    "endless-final-wait": _endless_final_wait,
+    "slow-site-dropped": _slow_site_dropped,
+}

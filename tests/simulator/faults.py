@@ -1,0 +1,162 @@
+"""The accidents that hit the server, the sites and their links.
+
+A fault is a coroutine that breaks something, and returns once it has been repaired. To add one,
+write such a coroutine and list it in `_FAULTS`. Faults may overlap.
+"""
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from random import Random
+
+from simulator.machine import now
+from simulator.network import TIMEOUT_S
+from simulator.oracles import Oracles
+from simulator.programs import Device, Server
+from simulator.trace import Trace
+
+
+@dataclass
+class World:
+    """Everything that a fault can reach."""
+
+    rng: Random
+    server: Server
+    devices: Sequence[Device]
+    oracles: Oracles
+    trace: Trace
+    duplicates: list[Device] = field(default_factory=list)
+
+    def log(self, text: str) -> None:
+        self.trace.add("FAULT", text)
+
+    def draw_victims(self) -> list[Device]:
+        """One site, or sometimes all honest sites, as if they shared a host."""
+        if self.rng.random() < 0.2:
+            return [device for device in self.devices if device.site.is_honest]
+        return [self.rng.choice(self.devices)]
+
+    def draw_seconds(self) -> float:
+        """A duration, which is sometimes longer than the server's timeouts."""
+        typical_s = self.rng.choices([0.2, 3, 15, 80, 200], weights=[6, 6, 4, 2, 1])[0]
+        return round(typical_s * self.rng.uniform(0.7, 1.3), 2)
+
+
+async def inject_faults(world: World) -> int:
+    """Start faults shortly after events of the server; return their number once all are over."""
+    rng = world.rng
+    kinds = rng.sample(_FAULTS, rng.randint(1, 4))  # few kinds per seed make repeats likely
+    count = rng.randint(0, 5)
+    async with asyncio.TaskGroup() as faults:
+        for _ in range(count):
+            await world.oracles.next_events(rng.choice([0, 1, 1, 2, 3]), timeout_s=70)
+            await asyncio.sleep(rng.choice([0, 0.002, 0.03, 0.3]) * rng.random())
+            faults.create_task(rng.choice(kinds)(world))
+    return count
+
+
+async def _cut(world: World) -> None:
+    """Break connections. Either end may notice that only much later."""
+    device_s, server_s = world.rng.choice([(0, 0), (0, 0), (0, TIMEOUT_S), (20, 0)])
+    for device in world.draw_victims():
+        world.log(f"cut {device.name}; it notices in {device_s} s, the server in {server_s} s")
+        device.link.cut(device_s, server_s)
+    await asyncio.sleep(device_s)
+
+
+async def _stall(world: World) -> None:
+    seconds = world.draw_seconds()
+    victims = world.draw_victims()
+    for device in victims:
+        world.log(f"stall the link of {device.name} for {seconds} s")
+        device.link.stalled_until = max(device.link.stalled_until, now() + seconds)
+    await asyncio.sleep(min(seconds, TIMEOUT_S))
+    if seconds > TIMEOUT_S:
+        for device in victims:
+            device.link.cut()
+        await asyncio.sleep(seconds - TIMEOUT_S)
+
+
+async def _slow_link(world: World) -> None:
+    device = world.rng.choice(world.devices)
+    seconds = world.draw_seconds()
+    # A small model then needs a few seconds, and so does a chunk of a large one.
+    device.link.bytes_per_s = min(20 * world.oracles.scenario.dimension, 20_000)
+    world.log(f"slow the link of {device.name} to {device.link.bytes_per_s} B/s for {seconds} s")
+    await asyncio.sleep(seconds)
+    device.link.bytes_per_s = device.site.bytes_per_s
+    await asyncio.sleep(30)  # for the messages that are already in transit
+
+
+async def _flaky_link(world: World) -> None:
+    """Break every connection of a site once it has carried a few vectors."""
+    device = world.rng.choice(world.devices)
+    seconds = world.draw_seconds()
+    size = int(world.rng.uniform(1, 4) * max(8 * world.oracles.scenario.dimension, 600))
+    world.log(f"break the connections of {device.name} every {size} bytes for {seconds} s")
+    device.link.breaks_after_bytes = size
+    await asyncio.sleep(seconds)
+    device.link.breaks_after_bytes = math.inf
+
+
+async def _slow_computer(world: World) -> None:
+    device = world.rng.choice(world.devices)
+    seconds = world.draw_seconds()
+    world.log(f"{device.name} needs {seconds} s per round, for as long")
+    device.compute_s = seconds
+    await asyncio.sleep(seconds)
+    device.compute_s = device.site.compute_s
+    await asyncio.sleep(seconds)  # for the computation that has already begun
+
+
+async def _crash_device(world: World) -> None:
+    seconds = world.draw_seconds()
+    loses_power = world.rng.random() < 0.15
+    for device in world.draw_victims():
+        world.log(f"{'power off' if loses_power else 'kill'} {device.name} for {seconds} s")
+        device.crash(seconds, loses_power=loses_power)
+    await asyncio.sleep(max(seconds, TIMEOUT_S) if loses_power else seconds)
+
+
+async def _crash_server(world: World) -> None:
+    seconds = min(world.draw_seconds(), 5.0)  # a longer outage only adds attempts to connect
+    loses_power = world.rng.random() < 0.15
+    world.log(f"{'power off' if loses_power else 'kill'} the server for {seconds} s")
+    world.server.crash(seconds, loses_power=loses_power)
+    await asyncio.sleep(TIMEOUT_S if loses_power else seconds)
+
+
+async def _terminate_server(world: World) -> None:
+    world.log("send SIGTERM to the server")
+    world.server.terminate()
+    await asyncio.sleep(10)
+
+
+async def _duplicate_ids(world: World) -> None:
+    """Start a second process for a site, which takes over if the first one disconnects."""
+    device = world.rng.choice(world.devices)
+    seconds = world.draw_seconds()
+    world.log(f"run a duplicate of {device.name} for {seconds} s")
+    twin = device.duplicate()
+    world.duplicates.append(twin)
+    world.oracles.may_lose_state(device.site)
+    twin.start()
+    if world.rng.random() < 0.5:
+        device.link.cut()
+    await asyncio.sleep(seconds)
+    twin.shut_down()
+
+
+_FAULTS = [
+    _cut,
+    _stall,
+    _slow_link,
+    _flaky_link,
+    _slow_computer,
+    _crash_device,
+    _crash_server,
+    _crash_server,
+    _terminate_server,
+    _duplicate_ids,
+]

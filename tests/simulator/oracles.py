@@ -1,0 +1,400 @@
+"""The promises of the threat model, as checks.
+
+The checks compare the server's behavior with facts that only the simulator has: who attacks, which
+model each update was computed from, and when the faults ended. They do not trust the coordinator's
+view of who is faulty, absent or stale.
+
+Safety (promises 1 to 4) is checked throughout. Progress (5 and 6) is checked in calm rounds, which
+open after the last fault was repaired and the honest sites had time to reconnect.
+"""
+
+import asyncio
+import math
+import traceback
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+
+from comlad.coordinator import Coordinator, Devices, DeviceStatus, Tally
+from comlad.errors import RoundError
+from comlad.estimators import Vector
+from comlad.rounds import Replies
+from comlad.session import ClosedRound, OpenRound, Session
+from comlad_device.script import ScriptError
+from simulator.machine import is_alive, now
+from simulator.scenario import Scenario, Site
+from simulator.trace import Trace
+
+# The longest pause of a device between two attempts to connect, and the time to join.
+_RECONNECT_S = 12.0
+# The stated limits on an attacker's delay: its silence, and its computation relative to others.
+_SILENCE_S = 60.0
+_COMPUTATION_FACTOR = 10
+# Allows for polling intervals and round trips.
+_SLACK_S = 15.0
+
+
+@dataclass
+class _Round:
+    """The observations of one round of one server process."""
+
+    number: int
+    opened_at: float
+    is_calm: bool
+    tally: Tally | None = None
+    replies: dict[int, bytes] = field(default_factory=dict)  # the accepted values, by device id
+    honest_replied_at: float = 0.0  # the time of the last accepted honest reply
+
+
+class Oracles:
+    """Observes one simulation.
+
+    Attributes:
+        verdict: Completes with the first violation, or with None once the run is over.
+    """
+
+    def __init__(self, scenario: Scenario, devices: Devices, trace: Trace) -> None:
+        self.scenario = scenario
+        self.verdict: asyncio.Future[str | None] = asyncio.Future()
+        self._devices = devices
+        self._trace = trace
+        self._attackers = scenario.attackers
+        self._honest = set(range(devices.count)) - self._attackers
+        honest_sites = [site for site in scenario.sites if site.is_honest]
+        self._honest_s = max(scenario.reply_s(site) for site in honest_sites)
+        self._declined_rounds = {round for site in honest_sites for round in site.skips}
+        self._calm_from = math.inf
+        self._changed = asyncio.Event()
+
+        # The history of the run. A resumed server overwrites the rounds that it repeats.
+        self._models: dict[int, bytes] = {}  # the model that each round started from
+        self._has_stepped: dict[int, bool] = {}
+        self._counted: dict[int, dict[int, bytes]] = {}  # `_Round.replies` of each round
+        self._last_model = b""
+        self._bases = defaultdict[tuple[int, bytes], set[bytes]](set)  # by device id and update
+        self._exposed: set[int] = set()  # the attackers that the server has named as faulty
+        self._may_be_suspended: set[int] = set()  # honest devices that may have lost their state
+        self._gone: set[int] = set()  # the devices that were told that the run is over
+
+        # The current server process.
+        self._directory = Path()
+        self._started_at = 0.0
+        self._progressed_at = 0.0
+        self._round: _Round | None = None  # the latest one
+        self._is_training = False  # the latest round is open
+        self._delay_s = 0.0  # the time that calm rounds have waited only for attackers
+        self._warnings: list[str] = []
+
+    # The simulation reports these facts.
+
+    def faults_ended(self, count: int) -> None:
+        self._calm_from = now() + _RECONNECT_S + self._honest_s if count else 0.0
+
+    def may_lose_state(self, site: Site) -> None:
+        if "audit" in self.scenario.tables:
+            self._may_be_suspended.update(site.devices)
+
+    def device_computed(self, device: int, update: bytes, model: Vector) -> None:
+        self._bases[device, update].add(model.tobytes())
+
+    def device_finished(self, site: Site) -> None:
+        self._gone.update(site.devices)
+
+    def device_failed(self, site: Site, error: Exception) -> None:
+        # A script cannot take back a final model, so it asks its operator for a restart.
+        if site.is_honest and not isinstance(error, ScriptError):
+            self._violate("promise 5", f"the honest {site.name} is locked out: {error}")
+
+    def crashed(self, name: str, error: BaseException) -> None:
+        self._violate("crash", f"{name}: {''.join(traceback.format_exception(error))}")
+
+    def server_started(self, directory: Path) -> None:
+        self._directory = directory
+        self._started_at = now()
+        self._progressed_at = now()
+        self._round = None
+        self._is_training = False
+        self._delay_s = 0.0
+        self._warnings = []
+
+    def server_logged(self, event: Mapping[str, Any]) -> None:
+        kind = event["event"]
+        is_ban = kind == "caught" and event["out"]
+        if (kind == "rejected" or is_ban) and event["device"] in self._attackers:
+            self._exposed.add(event["device"])
+        elif kind == "rejected":
+            self._violate("promise 1", f"honest device {event['device']} counts as faulty")
+        elif is_ban:
+            self._violate("promise 3", f"honest device {event['device']} is banned")
+        elif kind == "warning":
+            self._warnings.append(event["reason"])
+        elif kind in ("started", "delivering", "checkpoint"):
+            self._notify()
+        elif kind == "finished" and self._round is not None:
+            self._check_ending(self._round)
+
+    def server_succeeded(self, summary: Mapping[str, Any]) -> None:
+        self._check_training_took_place(summary)
+        self._finish()
+
+    def server_failed(self, error: RoundError) -> None:
+        """Judge an exit with status 1. The operator resumes the run unless this ends it."""
+        if error.code == "stopped":
+            return
+        if self._round is not None and self._round.is_calm and self._is_training:
+            if self._must_progress and self._round.number not in self._declined_rounds:
+                self._violate("promise 5", f"the run stopped without a fault: {error}")
+            self._finish()
+        elif not self._is_training:  # too many rounds were skipped, which each round has checked
+            self._finish()
+
+    async def next_events(self, count: int, timeout_s: float) -> None:
+        """Wait until the server has made progress this many times, such as closing a round."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for _ in range(count):
+                    await self._changed.wait()
+
+    async def watch_progress(self) -> None:
+        """Once the faults have ended, require that a round closes every so often."""
+        limit_s = 3 * self._round_limit_s + 600  # an audit, a start and an ending take time too
+        while (due := max(self._calm_from, self._progressed_at) + limit_s) > now():
+            await asyncio.sleep(due - now())
+        if self._must_progress:
+            self._violate("promise 5", f"no round has closed for {limit_s:.0f} s without faults")
+        self._finish()
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe the results of some methods of the server during the block."""
+        observers = [
+            (Session, "open_round", self._opened),
+            (Replies, "accept_all", self._received),
+            (Coordinator, "handle", self._handled),
+            (Coordinator, "close", self._tallied),
+            (Session, "close_round", self._closed),
+        ]
+        with ExitStack() as stack:
+            for owner, name, observer in observers:
+                method = _observed(getattr(owner, name), observer)
+                stack.enter_context(patch.object(owner, name, method))
+            yield
+
+    # The observers get a method's result, followed by its positional arguments.
+
+    def _opened(self, opened: OpenRound, session: Session, *_: Any) -> None:
+        number = opened.plan.round
+        self._trace.add("server", f"opens round {number}")
+        self._round = _Round(number, now(), is_calm=now() >= self._calm_from)
+        self._is_training = True
+        self._models[number] = session.state.model.tobytes()
+
+    def _received(
+        self, errors: Mapping[int, Exception], _: Replies, replies: Any, *__: Any
+    ) -> None:
+        assert self._round is not None
+        for position, (device, values, _) in enumerate(replies):
+            if position not in errors and device in self._honest:
+                self._round.replies[device] = bytes(values)
+                self._round.honest_replied_at = now()
+
+    def _handled(self, _: Any, coordinator: Coordinator, *__: Any) -> None:
+        if banned := self._honest.intersection(coordinator.roster.excluded):
+            self._violate("promise 3", f"the honest devices {sorted(banned)} are excluded")
+        if problem := _broken_invariant(coordinator):
+            self._violate("invariant", problem)
+
+    def _tallied(self, tally: Any, _: Coordinator) -> None:
+        assert self._round is not None
+        self._round.tally = tally if isinstance(tally, Tally) else None
+
+    def _closed(self, closed: ClosedRound, *_: Any) -> None:
+        round = self._round
+        assert round is not None
+        skipped = closed.outcome.skipped
+        result = f"skipped: {skipped}" if skipped else _describe(round.tally)
+        self._trace.add("server", f"closes round {round.number}: {result}")
+
+        self._is_training = False
+        self._progressed_at = now()
+        self._last_model = closed.state.model.tobytes()
+        self._has_stepped[round.number] = not skipped
+        self._counted[round.number] = round.replies
+        if not skipped:
+            assert round.tally is not None
+            self._check_honest_majority(round.tally)
+            self._check_base_models(round.number, round.tally)
+        if round.is_calm and self._must_progress:
+            self._check_step(round, skipped)
+            self._check_delay(round)
+            self._check_awaited(round, closed.opened.plan.participants)
+        self._notify()
+
+    # Safety.
+
+    def _check_honest_majority(self, tally: Tally) -> None:
+        """Promise 1: any f attackers hold less than half of the weight, and f is high enough."""
+        weights = dict.fromkeys(tally.devices, 1)
+        if tally.weights is not None:
+            weights = dict(zip(tally.devices, tally.weights.tolist(), strict=True))
+
+        # Only an attacker that has exposed itself, and has no update here, may lower f.
+        f = max(self._devices.tolerated_per_round - len(self._exposed - weights.keys()), 0)
+        worst = sum(sorted(weights.values(), reverse=True)[:f])
+        if 2 * worst >= sum(weights.values()):
+            self._violate("promise 1", f"{f} attackers could hold half of the weights {weights}")
+        actual = sum(weights.get(device, 0) for device in self._attackers)
+        if actual > tally.f:
+            self._violate("promise 1", f"attackers hold {actual}, but the aggregator expects less")
+
+    def _check_base_models(self, number: int, tally: Tally) -> None:
+        """Promise 2: each honest update was computed from a model that this round allows."""
+        rounds = range(max(number - self._devices.max_staleness, 0), number + 1)
+        allowed = {self._models[round] for round in rounds}
+        for device in sorted(self._honest.intersection(tally.devices)):
+            updates = [
+                self._counted[each][device] for each in rounds if device in self._counted[each]
+            ]
+            if not updates:
+                self._violate("promise 2", f"device {device} counts without a recent update")
+            elif allowed.isdisjoint(self._bases[device, updates[-1]]):
+                self._violate("promise 2", f"device {device}'s update is from a different model")
+
+    def _check_training_took_place(self, summary: Mapping[str, Any]) -> None:
+        """Promise 4: exit status 0 means that the model was trained, and names skipped rounds."""
+        rounds = range(max(self.scenario.tables["rounds"], summary["rounds"]))
+        skipped = sum(not self._has_stepped.get(round) for round in rounds)
+        if skipped > self._devices.max_skipped * len(rounds):
+            self._violate("promise 4", f"exit status 0 after {skipped} of {len(rounds)} skips")
+        if skipped and not any("skipped" in each for each in summary.get("warnings", ())):
+            self._violate("promise 4", f"no warning mentions the {skipped} skipped rounds")
+        if np.load(self._directory / "model.npy").tobytes() != self._last_model:
+            self._violate("promise 4", "model.npy is not the model after the last round")
+
+    # Progress.
+
+    @property
+    def _must_progress(self) -> bool:
+        return self.scenario.must_progress and not self._may_be_suspended and not self._gone
+
+    @property
+    def _round_limit_s(self) -> float:
+        """The longest time for which attackers can keep a round open."""
+        if self._devices.deadline_s is None:
+            return self._patience_s
+        return 2 * self._honest_s + self._devices.deadline_s + _SLACK_S
+
+    @property
+    def _patience_s(self) -> float:
+        """The longest time for which the server waits for an attacker that feigns progress."""
+        honest_s = 2 * self._honest_s  # a slow site may first have to finish an earlier round
+        transfer_s = 64 * self.scenario.dimension / self._devices.min_bytes_per_s
+        return (1 + _COMPUTATION_FACTOR) * honest_s + transfer_s + _SILENCE_S + _SLACK_S
+
+    def _check_step(self, round: _Round, skipped: str | None) -> None:
+        """Promise 5: attackers cannot make the server skip a round."""
+        devices = self._devices
+        may_lack_cache = devices.per_round and devices.max_staleness
+        if skipped and not may_lack_cache and not self._is_declined(round):
+            self._violate("promise 5", f"a round was skipped without a fault: {skipped}")
+
+    def _check_delay(self, round: _Round) -> None:
+        """Promise 5: attackers delay a round only by the stated limit."""
+        if "audit" in self.scenario.tables:  # the round also waits for the previous audit
+            return
+        seconds = now() - round.opened_at
+        limit_s = self._round_limit_s
+        if (factor := self._devices.wait_budget) is not None and not self._is_declined(round):
+            others_s = round.opened_at - self._started_at - self._delay_s + 2 * self._honest_s
+            limit_s = min(limit_s, 2 * self._honest_s + factor * others_s + _SLACK_S)
+        if seconds > limit_s and not self._is_declined(round):
+            self._violate("promise 5", f"a round took {seconds:.0f} s, not at most {limit_s:.0f} s")
+        if self._honest <= round.replies.keys() and not self._is_declined(round):
+            self._delay_s += now() - round.honest_replied_at
+
+    def _check_awaited(self, round: _Round, participants: tuple[int, ...] | None) -> None:
+        """Promise 6: a round waits for every device if f = 0, and otherwise for listed ones."""
+        devices = self._devices
+        awaited = set(devices.always_await)
+        asks_for_speed = devices.deadline_s or devices.max_staleness or devices.wait_budget
+        if devices.tolerated == 0 and not asks_for_speed:
+            awaited = self._honest
+        if participants is not None:
+            awaited = awaited.intersection(participants)
+        if (dropped := awaited - round.replies.keys()) and not self._is_declined(round):
+            self._violate("promise 6", f"the round did not wait for devices {sorted(dropped)}")
+
+    def _check_ending(self, last_round: _Round) -> None:
+        """Promise 5: the log names those who delayed the run, and they cannot delay its end."""
+        others_s = now() - self._started_at - self._delay_s
+        is_notable = self._delay_s > 2 * self._devices.tolerated * (others_s + _SLACK_S)
+        if self._attackers and is_notable and not any("waited" in each for each in self._warnings):
+            self._violate("promise 5", f"no warning explains a delay of {self._delay_s:.0f} s")
+
+        seconds = now() - self._progressed_at
+        is_checked = last_round.is_calm and "audit" not in self.scenario.tables
+        if is_checked and seconds > self._patience_s + _SILENCE_S:
+            self._violate("promise 5", f"the run ended {seconds:.0f} s after its last round")
+
+    def _is_declined(self, round: _Round) -> bool:
+        """Return True if an honest script has skipped a round whose update this one could use."""
+        rounds = range(round.number - self._devices.max_staleness, round.number + 1)
+        return not self._declined_rounds.isdisjoint(rounds)
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+    def _violate(self, name: str, problem: str) -> None:
+        if not self.verdict.done():
+            self._trace.add("VIOLATION", f"{name}: {problem}")
+            self.verdict.set_result(f"{name}: {problem}")
+
+    def _finish(self) -> None:
+        if not self.verdict.done():
+            self.verdict.set_result(None)
+
+
+def _describe(tally: Tally | None) -> str:
+    assert tally is not None
+    weights = "" if tally.weights is None else f", weights {tally.weights.tolist()}"
+    return f"devices {list(tally.devices)}, f = {tally.f}{weights}"
+
+
+def _observed(method: Any, observer: Any) -> Any:
+    def observed(*arguments: Any, **options: Any) -> Any:
+        result = method(*arguments, **options)
+        if is_alive():
+            observer(result, *arguments)
+        return result
+
+    return observed
+
+
+def _broken_invariant(coordinator: Coordinator) -> str | None:
+    """Describe a contradiction in the coordinator's own state, if there is one."""
+    owing = [device for process in coordinator.owed for device in process]
+    if len(owing) != len(set(owing)):
+        return f"a device owes two replies: {sorted(owing)}"
+    cohort = coordinator.cohort
+    if cohort is None:
+        return None
+
+    drawn = cohort.devices if cohort.participants is None else cohort.participants
+    states = [device for status in _STATUSES for device in cohort.having(status)]
+    if len(states) != len(set(states)) or not set(states).issuperset(drawn):
+        return f"not every device has exactly one state: {sorted(states)}"
+    if unexpected := coordinator.awaited - cohort.expected:
+        return f"the round awaits devices {sorted(unexpected)}, whose update would not count"
+    if excluded := cohort.counted & coordinator.roster.banned.keys():
+        return f"the updates of the banned devices {sorted(excluded)} count"
+    return None
+
+
+_STATUSES = [status for status in DeviceStatus if status is not DeviceStatus.IDLE]

@@ -1,0 +1,301 @@
+"""The real server and device programs, each with a disk and a supervisor that restarts it.
+
+A crash moves the program to a copy of its directory. The next start therefore finds the files as
+they were at that moment, whatever the cleanup code of the killed process writes.
+"""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+
+from comlad.attacks import ATTACKS
+from comlad.errors import RoundError
+from comlad.experiment import Prepared
+from comlad.rounds import Assignment, DeviceGroup, DeviceStates
+from comlad.runs import check_steps
+from comlad_device._client import Client
+from comlad_device._diagnosis import Cause, Failure
+from comlad_device._downloads import FinalModelRequest
+from comlad_device._pacing import Slowdown
+from comlad_device._pending_reply import Computed
+from comlad_device.connection import Connector, NoServerError, ServerRefusedError
+from comlad_device.script import ScriptError, ScriptProcess
+from comlad_device.script._channel import Message
+from comlad_server._options import ServerOptions
+from comlad_server._server import serve
+from simulator.attackers import Attacker
+from simulator.machine import Process, is_alive, now
+from simulator.network import TIMEOUT_S, Connection, Link, Listener
+from simulator.oracles import Oracles
+from simulator.scenario import Site
+from simulator.trace import Trace
+
+_ADDRESS = "127.0.0.1:5757"
+_RESTART_S = 2.0
+
+
+class Program:
+    """A program that runs from `start` until it exits or crashes. Subclasses implement `_run`."""
+
+    def __init__(self, name: str, directory: Path, oracles: Oracles, trace: Trace) -> None:
+        self.name = name
+        self.directory = directory
+        self.process = Process()
+        self.process.is_alive = False
+        self._oracles = oracles
+        self._trace = trace
+        self._next_start: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        self.process = Process()
+        self.log("starts")
+        self.process.spawn(self._supervise(self.process))
+
+    def crash(self, down_s: float, *, loses_power: bool = False) -> None:
+        """Kill the process and restart it later. A loss of power does not close connections."""
+        if not self.process.is_alive:
+            return
+        self._disconnect(peers_notice_s=TIMEOUT_S if loses_power else 0.0)
+        copy = self.directory.with_name(self.directory.name + "+")
+        if self.directory.exists():
+            shutil.copytree(self.directory, copy, copy_function=shutil.copyfile)
+        self.directory = copy
+        self.process.kill()
+        self._start_in(down_s)
+
+    def shut_down(self) -> None:
+        """End the program for good."""
+        if self._next_start is not None:
+            self._next_start.cancel()
+        if self.process.is_alive:
+            self._disconnect(peers_notice_s=0.0)
+        self.process.kill()
+
+    def log(self, text: str) -> None:
+        self._trace.add(self.name, text)
+
+    async def _supervise(self, process: Process) -> None:
+        try:
+            should_restart = await self._run()
+        except Exception as error:
+            if process.is_alive:
+                self._oracles.crashed(self.name, error)
+            return
+        if process.is_alive:
+            process.kill()
+            if should_restart:
+                self._start_in(_RESTART_S)
+
+    def _start_in(self, seconds: float) -> None:
+        self._next_start = asyncio.get_running_loop().call_later(seconds, self.start)
+
+    async def _run(self) -> bool:
+        """Run the program, and return True if its operator would start it again."""
+        raise NotImplementedError
+
+    def _disconnect(self, peers_notice_s: float) -> None:
+        raise NotImplementedError
+
+
+class Server(Program):
+    """`comlad-server --resume`."""
+
+    def __init__(self, prepared: Prepared, directory: Path, oracles: Oracles, trace: Trace) -> None:
+        super().__init__("server", directory, oracles, trace)
+        self.listener = Listener(self.process)
+        self._prepared = prepared
+        self._stop: asyncio.Future[str] = asyncio.Future()
+
+    @property
+    def has_checkpoint(self) -> bool:
+        return any(self.directory.glob("checkpoints/round-*.npz"))
+
+    def terminate(self) -> None:
+        """Send SIGTERM."""
+        if not self._stop.done():
+            self._stop.set_result("stopped by SIGTERM")
+
+    @contextmanager
+    def without_sockets(self) -> Iterator[None]:
+        """Let `serve` listen on the simulated network during the block."""
+        slots = SimpleNamespace(monitor=lambda: asyncio.sleep(0))
+        no_server = Failure(Cause.ABSENT, "nothing listens")
+        with (
+            patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
+            patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
+            patch("comlad_device.connection.explain_failure", lambda *_: no_server),
+            patch("comlad_device.connection.proxy_for", lambda _: None),
+        ):
+            yield
+
+    async def _run(self) -> bool:
+        self.listener = Listener(self.process)
+        self._stop = asyncio.Future()
+        self._oracles.server_started(self.directory)
+        options = ServerOptions(
+            listen=_ADDRESS,
+            out=self.directory,
+            checkpoint_every=self._oracles.scenario.checkpoint_every,
+            resume=True,
+            stay_s=10.0,
+        )
+        try:
+            summary = await serve(self._prepared, options, self._observe, self._stop)
+            check_steps(summary)
+        except RoundError as error:
+            if is_alive():
+                self.log(f"exits with 1: {error}")
+                self._oracles.server_failed(error)
+            return True
+        if is_alive():
+            self.log("exits with 0")
+            self._oracles.server_succeeded(summary)
+        return False
+
+    def _observe(self, event: dict[str, Any]) -> None:
+        if is_alive():
+            self._trace.add_event(event)
+            self._oracles.server_logged(event)
+
+    def _disconnect(self, peers_notice_s: float) -> None:
+        self.listener.crash(peers_notice_s)
+
+
+class Device(Program):
+    """`comlad-device --state DIR` at one site, with a training script if the run needs one."""
+
+    def __init__(
+        self, site: Site, server: Server, directory: Path, oracles: Oracles, trace: Trace
+    ) -> None:
+        super().__init__(site.name, directory, oracles, trace)
+        self.site = site
+        self.link = Link(site.latency_s, site.bytes_per_s)
+        self.compute_s = site.compute_s  # faults change it
+        self._server = server
+        self._attacker = None
+        if not site.is_honest:
+            rng = Random(f"{site.name} {oracles.scenario.tables['seed']}")
+            self._attacker = Attacker(site.tactics, rng, self.log)
+
+    def duplicate(self) -> "Device":
+        """A second program with the same device IDs, as an operator might start by mistake."""
+        directory = self.directory.with_name(f"{self.directory.name} at {now()}")
+        twin = Device(self.site, self._server, directory, self._oracles, self._trace)
+        twin.name += "'"
+        return twin
+
+    async def connect(self) -> Connection | None:
+        """Try once to open a connection."""
+        attacker = self._attacker
+        if attacker is not None and attacker.wants_to_stay_away:
+            while self._server.has_checkpoint:  # a first start may wait for everybody
+                await asyncio.sleep(60)
+        await asyncio.sleep(max(self.link.stalled_until - now(), 0) + 2 * self.link.latency_s)
+
+        listener = self._server.listener
+        if not listener.is_listening or not is_alive():
+            return None
+        return Connection(self.link, listener, attacker and attacker.intercept)
+
+    async def _run(self) -> bool:
+        site = self.site
+        scenario = self._oracles.scenario
+        client = _Client(
+            server=_ADDRESS,
+            devices=site.devices,
+            attack=ATTACKS.read({"kind": "sign-flip"}) if site.poisons else None,
+            connector=lambda *options: _Connector(*options, device=self),
+            state=self.directory if scenario.tables["estimator"]["kind"] != "plain" else None,
+            final=FinalModelRequest() if site.wants_model else None,
+            script=_Script(site, scenario.dimension) if scenario.uses_scripts else None,
+        )
+        client.device = self
+        client.oracles = self._oracles
+        try:
+            await client.run()
+        except (ServerRefusedError, NoServerError, ScriptError) as error:
+            if is_alive():
+                self.log(f"exits with 1: {error}")
+                self._oracles.device_failed(site, error)
+            return "audit" not in str(error)
+        self.log("exits with 0")
+        self._oracles.device_finished(site)
+        return False
+
+    def _disconnect(self, peers_notice_s: float) -> None:
+        self.link.cut(server_notices_s=peers_notice_s)
+
+
+@dataclass
+class _Connector(Connector):
+    """The real backoff, on the simulated network."""
+
+    device: Device = field(kw_only=True)
+
+    async def _attempt(self, keys: Any) -> Any:
+        return await self.device.connect()
+
+    @asynccontextmanager
+    async def _tuned(self, channel: Any) -> AsyncIterator[None]:
+        yield
+
+
+class _Client(Client):
+    """The real client, which also tells the oracles from which model each update was computed."""
+
+    device: Device
+    oracles: Oracles
+
+    def _compute(
+        self, group: DeviceGroup, assignment: Assignment, before: DeviceStates
+    ) -> Computed:
+        self.device.log(f"computes round {assignment.round}")
+        self.slowdown = Slowdown(step_seconds=self.device.compute_s)
+        computed = super()._compute(group, assignment, before)
+
+        model = self.script.trained_from if isinstance(self.script, _Script) else assignment.model
+        for device, payload in zip(group.devices, computed.payloads, strict=True):
+            if payload is not None:
+                self.oracles.device_computed(device, bytes(payload.value_bytes), model)
+        return computed
+
+
+class _Script(ScriptProcess):
+    """The device's real end of the channel, with a script that answers each message at once."""
+
+    def __init__(self, site: Site, dimension: int) -> None:
+        self.failure = Future()
+        self.has_final_model = False
+        self.initial = None
+        self.trained_from = np.zeros(dimension)
+        self._welcome = None
+        self._task = None
+        self._result = None
+        self._site = site
+        self._answer: Message | None = None
+
+    def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
+        site = self._site
+        if event == "welcome":
+            self._answer = Message("ready", {}, [self.trained_from])
+        elif event == "round" and fields["number"] not in site.skips:
+            model, buffers = vectors
+            self.trained_from = model.copy()
+            optimum = np.cos(np.arange(len(model)) + site.devices[0] + fields["number"])
+            reply = {"metrics": {}, "samples": site.samples}
+            self._answer = Message("reply", reply, [(model - optimum) / 2, buffers])
+        else:
+            self._answer = Message("reply", {"metrics": {}})
+
+    def _receive(self) -> Message | None:
+        return self._answer

@@ -1,0 +1,217 @@
+"""Draw the experiment and the sites of a seed. Models are tiny and runs are short, for speed."""
+
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+from simulator.attackers import TACTICS
+
+_Table = dict[str, Any]
+
+_SMALL_DIMENSION = 4
+# Models, replies and states of this dimension are sent in several chunks.
+_LARGE_DIMENSION = 9000
+_HONEST_SAMPLES = 300
+
+
+@dataclass(frozen=True)
+class Site:
+    """One device process, its computer and its link.
+
+    Attributes:
+        tactics: The names of its misuses of the protocol; empty for an honest site.
+        poisons: The attacker also flips the sign of its updates.
+        samples: The count that its script claims.
+        skips: The rounds in which its script calls `round.skip()`.
+    """
+
+    devices: tuple[int, ...]
+    compute_s: float
+    latency_s: float
+    bytes_per_s: float
+    wants_model: bool
+    tactics: tuple[str, ...] = ()
+    poisons: bool = False
+    samples: int = 0
+    skips: tuple[int, ...] = ()
+
+    @property
+    def is_honest(self) -> bool:
+        return not self.tactics
+
+    @property
+    def name(self) -> str:
+        return "site " + "+".join(map(str, self.devices))
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """An experiment, as the tables of its file, and the sites that take part in it."""
+
+    tables: _Table
+    sites: tuple[Site, ...]
+    dimension: int
+    checkpoint_every: int
+
+    @property
+    def devices(self) -> _Table:
+        """The [devices] table."""
+        return dict(self.tables["devices"])
+
+    @property
+    def uses_scripts(self) -> bool:
+        return bool(self.tables["problem"]["kind"] == "external")
+
+    @property
+    def attackers(self) -> set[int]:
+        return {device for site in self.sites if not site.is_honest for device in site.devices}
+
+    @property
+    def must_progress(self) -> bool:
+        """True if the honest devices alone suffice for every round, as promise 5 requires."""
+        devices = self.devices
+        f = devices["tolerate"]
+        is_weighted = self.tables["problem"].get("weights") == "samples"
+        if f and is_weighted and "per_round" in devices:
+            return False  # the cap limits an attacker's share of all devices, not of each draw
+        needed = 2 * f + 3 if self.tables["aggregator"]["kind"] == "krum" else 2 * f + 1
+        return bool(devices.get("per_round", devices["count"]) - f >= needed)
+
+    def reply_s(self, site: Site) -> float:
+        """An upper bound on the time that a site needs for a round without faults."""
+        round_bytes = 1000 + 8 * self.dimension * (1 + len(site.devices))
+        return site.compute_s + 4 * site.latency_s + round_bytes / site.bytes_per_s
+
+
+def draw_scenario(seed: int) -> Scenario:
+    rng = Random(f"scenario {seed}")
+    uses_scripts = rng.random() < 0.4
+    dimension = _LARGE_DIMENSION if rng.random() < 0.12 else _SMALL_DIMENSION
+    rounds = rng.randint(4, 6)
+    devices = _draw_devices(rng)
+    tables = {
+        "name": "simulated",
+        "seed": seed,
+        "rounds": rounds,
+        "devices": devices,
+        "aggregator": _draw_aggregator(rng, devices, uses_scripts),
+    }
+    if uses_scripts:
+        tables |= _draw_script_method(rng)
+    else:
+        tables |= _draw_built_in_method(rng, devices, dimension)
+
+    attackers = rng.sample(range(devices["count"]), devices["tolerate"])
+    if attackers and rng.random() < 0.2:
+        attackers.pop()
+    honest = [device for device in range(devices["count"]) if device not in attackers]
+    if devices["tolerate"] and rng.random() < 0.15:
+        devices["always_await"] = [rng.choice(honest)]
+
+    groups = _draw_groups(rng, honest, uses_scripts) + _draw_groups(rng, attackers, uses_scripts)
+    sites = [_draw_site(rng, group, group[0] in attackers, tables) for group in sorted(groups)]
+    return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
+
+
+def _draw_devices(rng: Random) -> _Table:
+    f = rng.choices([0, 1, 2], weights=[3, 8, 1])[0]
+    count = max(3 * f + 1, 2) + rng.choice([0, 0, 1, 1, 2])
+    if f and rng.random() < 0.05:  # safety must hold even without enough devices for progress
+        count = rng.randint(2 * f + 1, 3 * f)
+    devices: _Table = {"count": count, "tolerate": f}
+
+    if count > 3 * f + 1 and rng.random() < 0.35:
+        devices["per_round"] = rng.randint(3 * f + 1, count - 1)
+    if rng.random() < 0.25:
+        devices["max_staleness"] = rng.randint(1, 3)
+    if rng.random() < 0.2:
+        devices["quorum"] = rng.randint(1, devices.get("per_round", count) - f)
+    if rng.random() < 0.35:
+        devices["deadline_s"] = rng.choice([4.0, 15.0])
+    if 0 < 3 * f < count and rng.random() < 0.25:
+        devices["wait_budget"] = 1.0
+    if rng.random() < 0.1:
+        devices["too_few"] = rng.choice(["skip", "stop"])
+    if "per_round" not in devices and rng.random() < 0.5:  # a sampled round needs its repeats
+        devices["repeats"] = rng.randint(1, 2)
+    return devices
+
+
+def _draw_aggregator(rng: Random, devices: _Table, uses_scripts: bool) -> _Table:
+    f = devices["tolerate"]
+    choices: list[_Table] = [
+        {"kind": "median"},
+        {"kind": "trimmed-mean"},
+        {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    ]
+    if f == 0:
+        choices.append({"kind": "mean"})
+    if not uses_scripts and devices.get("per_round", devices["count"]) >= 3 * f + 3:
+        choices.append({"kind": "krum"})
+    return rng.choice(choices)
+
+
+def _draw_script_method(rng: Random) -> _Table:
+    weights = rng.choice(["samples", "samples", "equal"])
+    return {
+        "preset": "fedavg",
+        "problem": {"kind": "external", "initial": "initial.safetensors", "weights": weights},
+        "estimator": {"kind": rng.choice(["plain", "plain", "ef21"])},
+    }
+
+
+def _draw_built_in_method(rng: Random, devices: _Table, dimension: int) -> _Table:
+    estimator = rng.choice(["plain", "plain", "momentum", "ef21", "byz-dm21"])
+    tables: _Table = {
+        "problem": {"kind": "linear-regression", "dimension": dimension},
+        "coding": {"kind": "cyclic", "load": 1, "tasks": "fixed"},
+        "estimator": {"kind": estimator},
+        "step": {"learning_rate": 1e-4 / dimension},
+    }
+    can_audit = "max_staleness" not in devices or estimator in ("plain", "ef21")
+    if can_audit and rng.random() < 0.4:
+        tables["audit"] = {"per_round": 1, "closing": rng.randint(0, 2)}
+    return tables
+
+
+def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:
+    """Divide devices among processes. A script has a process of its own."""
+    groups: list[tuple[int, ...]] = []
+    for device in sorted(devices):
+        if groups and not uses_scripts and rng.random() < 0.35:
+            groups[-1] += (device,)
+        else:
+            groups.append((device,))
+    return groups
+
+
+def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _Table) -> Site:
+    devices = tables["devices"]
+    compute_s = rng.choice([0.0, 0.0, 0.1, 0.7])
+    # Some settings ask the server to give up on slow sites, even if a round needs them.
+    is_impatient = "deadline_s" in devices or "too_few" in devices
+    is_awaited = not set(group).isdisjoint(devices.get("always_await", ()))
+    slow_share = 0.2 if is_awaited or devices["tolerate"] == 0 else 0.03
+    if (is_awaited or not is_impatient) and rng.random() < slow_share:
+        compute_s = rng.choice([15.0, 90.0])
+
+    samples = 0
+    if tables["problem"].get("weights") == "samples":
+        factors = [1, 2, 4, 10**6] if is_attacker else [1, 1, 1, 0.5, 9]
+        samples = int(_HONEST_SAMPLES * rng.choice(factors))
+    skips: tuple[int, ...] = ()
+    if tables["problem"]["kind"] == "external" and rng.random() < 0.05:
+        skips = (rng.randrange(tables["rounds"]),)
+
+    tactics = rng.sample(sorted(TACTICS), rng.randint(1, 3)) if is_attacker else []
+    return Site(
+        devices=group,
+        compute_s=compute_s,
+        latency_s=rng.choice([0.001, 0.02, 0.15]),
+        bytes_per_s=rng.choice([1e6, 1e8]),
+        wants_model=tables["problem"]["kind"] == "external" or rng.random() < 0.3,
+        tactics=tuple(tactics),
+        poisons=is_attacker and rng.random() < 0.4,
+        samples=samples,
+        skips=skips,
+    )

@@ -1,0 +1,129 @@
+"""Run one seed: inject its faults, then let the run finish, and return the oracles' verdict."""
+
+import asyncio
+import logging
+import os
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from comlad import save_initial
+from comlad.experiment import Prepared, prepare, read_experiment
+from simulator.bugs import BUGS
+from simulator.faults import World, inject_faults
+from simulator.machine import StuckError, is_alive, virtual_machine
+from simulator.oracles import Oracles
+from simulator.programs import Device, Server
+from simulator.scenario import Scenario, draw_scenario
+from simulator.trace import Trace
+
+# A file system in memory, where there is one.
+_DISKS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+
+
+class Result(NamedTuple):
+    seed: int
+    violation: str | None
+    trace: list[str]
+
+    def report(self) -> str:
+        """The scenario, the trace and the verdict."""
+        scenario = draw_scenario(self.seed)
+        tables = [f"{name} = {table}" for name, table in scenario.tables.items()]
+        sites = [str(site) for site in scenario.sites]
+        verdict = f"seed {self.seed}: {self.violation or 'passed'}"
+        return "\n".join([*tables, *sites, "", *self.trace, "", verdict])
+
+
+def simulate(seed: int, bug: str | None = None) -> Result:
+    """Run a seed, optionally with one of `BUGS` put back into the product."""
+    with nullcontext() if bug is None else BUGS[bug]():
+        return _simulate(seed)
+
+
+def find_violation(seed: int, bug: str | None = None) -> str | None:
+    """Return only the verdict of `simulate`. An exception counts as a violation of its seed."""
+    try:
+        return simulate(seed, bug).violation
+    except Exception:
+        return f"the simulator failed: {traceback.format_exc()}"
+
+
+def _simulate(seed: int) -> Result:
+    scenario = draw_scenario(seed)
+    trace = Trace()
+    with TemporaryDirectory(dir=_DISKS) as disks, _without_logs(), virtual_machine(seed) as loop:
+        try:
+            violation = loop.run_until_complete(_run(scenario, Path(disks), trace))
+        except StuckError as error:
+            violation = f"stuck: {error}"
+        lines = list(trace.lines)
+        loop.set_exception_handler(lambda *_: None)
+        loop.run_until_complete(_cancel_other_tasks())
+    return Result(seed, violation, lines)
+
+
+async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
+    prepared = _prepare(scenario, disks)
+    oracles = Oracles(scenario, prepared.experiment.devices, trace)
+    server = Server(prepared, disks / "server", oracles, trace)
+    devices = [Device(site, server, disks / site.name, oracles, trace) for site in scenario.sites]
+    world = World(Random(f"faults {scenario.tables['seed']}"), server, devices, oracles, trace)
+
+    def on_exception(_: object, context: dict[str, Any]) -> None:
+        # The garbage collector reports forgotten futures at times that no seed determines.
+        if "future" not in context and "exception" in context and is_alive():
+            oracles.crashed("a callback", context["exception"])
+
+    async def disturb_and_watch() -> None:
+        count = await inject_faults(world)
+        world.log(f"all {count} faults are repaired")
+        oracles.faults_ended(count)
+        await oracles.watch_progress()
+
+    asyncio.get_running_loop().set_exception_handler(on_exception)
+    with server.without_sockets(), oracles.observing():
+        for program in [server, *devices]:
+            program.start()
+        driver = asyncio.create_task(disturb_and_watch())
+        try:
+            endings: list[asyncio.Future[Any]] = [driver, oracles.verdict]
+            await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+            if driver.done():
+                driver.result()  # raises the simulator's own errors
+        finally:
+            driver.cancel()
+            for program in [server, *devices, *world.duplicates]:
+                program.shut_down()
+    return oracles.verdict.result()
+
+
+def _prepare(scenario: Scenario, disks: Path) -> Prepared:
+    tables = dict(scenario.tables)
+    if scenario.uses_scripts:
+        initial = disks / tables["problem"]["initial"]
+        save_initial({"weight": np.zeros(scenario.dimension)}, initial)
+        tables["problem"] = tables["problem"] | {"initial": str(initial)}
+    return prepare(read_experiment(tables))
+
+
+async def _cancel_other_tasks() -> None:
+    while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=1)
+
+
+@contextmanager
+def _without_logs() -> Iterator[None]:
+    logging.disable()
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)

@@ -1,0 +1,44 @@
+"""A quick sample of seeds, and tests of the simulator itself. `make simulate` runs many more."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from simulator.bugs import BUGS
+from simulator.simulation import simulate
+
+_SAMPLE = range(60)
+# The rarest bug needs far fewer seeds.
+_MAX_SEEDS = 3000
+
+
+@pytest.mark.parametrize("seed", _SAMPLE)
+def test_the_promises_hold(seed: int) -> None:
+    result = simulate(seed)
+    assert result.violation is None, result.report()
+
+
+def test_a_failing_seed_replays_exactly_and_explains_its_failure() -> None:
+    bug = "absence-lowers-f"
+    results = (simulate(seed, bug) for seed in range(_MAX_SEEDS))
+    failure = next(result for result in results if result.violation)
+
+    assert simulate(failure.seed, bug) == failure
+    assert "VIOLATION     promise 1" in failure.report()
+    assert simulate(failure.seed).violation is None
+
+
+@pytest.mark.long
+def test_a_different_process_gives_the_same_traces() -> None:
+    code = f"from simulator.simulation import simulate; print([*map(simulate, {_SAMPLE})])"
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=Path(__file__).parents[1])
+    assert output.decode().strip() == str([simulate(seed) for seed in _SAMPLE])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_simulator_finds_a_bug_that_is_put_back(bug: str) -> None:
+    seeds = (seed for seed in range(_MAX_SEEDS) if simulate(seed, bug).violation)
+    assert simulate(next(seeds)).violation is None
