@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence, Set
 from itertools import islice
 
@@ -36,8 +35,9 @@ from comlad_server._traffic import TrafficCounter
 from comlad_server._uploads import StateUploads
 from comlad_server.checkpoints import ServerTotals
 
-# The first and the longest suspension of a device whose stream was cut off.
-_SUSPENSION_S = 1.0, 60.0
+# A device whose stream was cut off cannot rejoin for a time, which doubles between these limits.
+_FIRST_BACKOFF_S = 1.0
+_LONGEST_BACKOFF_S = 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
 _MAX_JOINS = 8
 _JOIN_PERIOD_S = 1.0
@@ -59,20 +59,25 @@ class Connections:
         self.unnotified = UnnotifiedDevices(observe)
         self.slow = SlowDevices(coordinator.devices, self.warn)
         self.traffic = TrafficCounter(totals.setup, observe)
-        self._faults = Counter[str]()  # the number announced in the open round, by kind
+        # The numbers of faults in the open round that have already been logged.
+        self._announced_rejections = 0
+        self._announced_strays = 0
+
         self.streams: dict[bytes, Stream] = {}  # all streams that have joined, by token
         self._by_device: dict[int, Stream] = {}  # the same streams
         self.dispatcher = Dispatcher(
             coordinator, self._by_device, self.traffic, self.hooks, wake=self.notify
         )
-        self._backoff = ExponentialBackoff[Hashable](*_SUSPENSION_S)
+        self._backoff = ExponentialBackoff[Hashable](_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
         self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
         self._changed = asyncio.Event()  # a stream has joined or left, or the round may close
         self._stop_reason: str | None = None
 
     def open(self, opened: OpenRound) -> None:
-        self._faults.clear()
+        """Send a round that the session has just planned, and accept its replies."""
+        self._announced_rejections = 0
+        self._announced_strays = 0
         self.traffic.opened(opened.plan.round, opened.byte_count)
         self.dispatcher.open(opened)
 
@@ -102,12 +107,18 @@ class Connections:
             self.dispatcher.handle(events.ReplyLost(stream.devices))
 
         if owed is not None:
-            owed.up_bytes += len(data)
-            if ends_reply(data):
-                self.dispatcher.replied(stream.devices)
-                if not self._is_open(owed):
-                    self.slow.replied(owed)
+            self._advance_exchange(owed, data)
         self.dispatcher.wake_if_due()
+
+    def _advance_exchange(self, owed: ExchangeTraffic, data: bytes) -> None:
+        """Count a message of a reply, and end the exchange if it is the last one."""
+        owed.up_bytes += len(data)
+        if not ends_reply(data):
+            return
+        self.dispatcher.replied(owed.exchange.process)
+        is_late = not self._is_open(owed)
+        if is_late:
+            self.slow.replied(owed)
 
     def _is_open(self, owed: ExchangeTraffic) -> bool:
         """Return True if an exchange belongs to the open round."""
@@ -144,15 +155,17 @@ class Connections:
         """Emit an event for each rejected or stray reply since the last call."""
         cohort = opened.cohort
         round = opened.plan.round
-        if len(cohort.rejected) > self._faults["rejected"]:
-            for device, reason in islice(cohort.rejected.items(), self._faults["rejected"], None):
+        if len(cohort.rejected) > self._announced_rejections:
+            new_rejections = islice(cohort.rejected.items(), self._announced_rejections, None)
+            for device, reason in new_rejections:
                 if device not in cohort.excluded:
                     self.emit("rejected", round=round, device=device, reason=reason)
-            self._faults["rejected"] = len(cohort.rejected)
+            self._announced_rejections = len(cohort.rejected)
 
-        for device, reason in opened.replies.stray[self._faults["stray"] :]:
+        strays = opened.replies.stray
+        for device, reason in strays[self._announced_strays :]:
             self.emit("stray", round=round, device=device, reason=reason)
-        self._faults["stray"] = len(opened.replies.stray)
+        self._announced_strays = len(strays)
 
     # The interface for TrainingService.
 
@@ -162,34 +175,57 @@ class Connections:
         The stream takes over from older streams of the same process. With `replace`, which requires
         a certificate, it also takes over from those of other processes.
         """
-        if (refusal := self._refusal(stream)) is not None:
-            raise refusal
-        now = time.monotonic()
-        if (seconds := self._backoff.remaining(stream.backoff_keys, now)) > 0:
-            reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
-            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
-        older = {self._by_device[i]: i for i in stream.devices if i in self._by_device}
-        is_own = all(is_same_key(stream.process_key, each.process_key) for each in older)
-        if not (replace or is_own):
-            taken = min(older.values())
-            reason = f"device {taken} is already connected; give each process different device ids"
-            raise _unexpected(reason, Status.ALREADY_EXISTS, "device_ids")
-        if self._joins.is_exceeded(stream.devices, now):
-            self._backoff.suspend(stream.backoff_keys, now)
-            reason = f"the device joined more than {_MAX_JOINS} times within {_JOIN_PERIOD_S:.0f} s"
-            raise _unexpected(reason, Status.RESOURCE_EXHAUSTED)
-        for replaced in older:
-            self._announce("replaced", replaced)
-            self._remove(replaced)
-            left_out = set(replaced.devices).difference(stream.devices)
-            self.dispatcher.handle(events.Dismissed(left_out))
-            reason = "replaced by a newer connection of the same devices"
-            replaced.end(MessageError(reason, Status.ABORTED, code="stopped"))
+        older_streams = self._older_streams(stream)
+        self._check_join(stream, older_streams, may_replace=replace)
+        for older in older_streams:
+            self._replace(older, by=stream)
+
         self._by_device.update(dict.fromkeys(stream.devices, stream))
         self.streams[stream.token] = stream
         if self.traffic.links is not None:
             self.traffic.links.add(stream)
         return self.dispatcher.joined(stream)
+
+    def _older_streams(self, stream: Stream) -> list[Stream]:
+        """The streams that currently have any device of a new stream, each once."""
+        streams = [
+            self._by_device[device] for device in stream.devices if device in self._by_device
+        ]
+        return list(dict.fromkeys(streams))
+
+    def _check_join(self, stream: Stream, older_streams: list[Stream], may_replace: bool) -> None:
+        """Raise MessageError if a stream may not join now."""
+        refusal = self._refusal(stream)
+        if refusal is not None:
+            raise refusal
+
+        now = time.monotonic()
+        seconds = self._backoff.remaining(stream.backoff_keys, now)
+        if seconds > 0:
+            reason = f"suspended for {seconds:.1f} s because the device's last stream was cut off"
+            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
+
+        is_same_process = all(
+            is_same_key(stream.process_key, older.process_key) for older in older_streams
+        )
+        if not (may_replace or is_same_process):
+            taken = min(device for device in stream.devices if device in self._by_device)
+            reason = f"device {taken} is already connected; give each process different device ids"
+            raise _unexpected(reason, Status.ALREADY_EXISTS, key="device_ids")
+
+        if self._joins.is_exceeded(stream.devices, now):
+            self._backoff.suspend(stream.backoff_keys, now)
+            reason = f"the device joined more than {_MAX_JOINS} times within {_JOIN_PERIOD_S:.0f} s"
+            raise _unexpected(reason, Status.RESOURCE_EXHAUSTED)
+
+    def _replace(self, older: Stream, by: Stream) -> None:
+        """End a stream because a newer one has some or all of its devices."""
+        self._announce("replaced", older)
+        self._remove(older)
+        left_out = set(older.devices).difference(by.devices)
+        self.dispatcher.handle(events.Dismissed(left_out))
+        reason = "replaced by a newer connection of the same devices"
+        older.end(MessageError(reason, Status.ABORTED, code="stopped"))
 
     def set_counts(self, devices: Sequence[int], claims: ReadyClaims) -> None:
         """Note the counts in a Ready. Between rounds, a device may still correct them."""
@@ -253,7 +289,8 @@ class Connections:
             raise _unexpected(reason, Status.ALREADY_EXISTS, "device_id")
         stream.recovered.add(device)
         self.dispatcher.handle(events.Recovered(device))
-        event = "recovered" if self._open.replies.method.state.is_recoverable else "lost_state"
+        is_recoverable = self._open.replies.method.state.is_recoverable
+        event = "recovered" if is_recoverable else "lost_state"
         self.emit(event, round=self._open.plan.round, device=device)
         return self._open.estimator_states.get(device, {})
 
@@ -286,7 +323,7 @@ class Connections:
         self._changed.set()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
-        """Remove a stream that has violated the protocol, and suspend its devices."""
+        """Remove a stream that has violated the protocol, and delay its next join."""
         self._backoff.suspend(stream.backoff_keys, time.monotonic())
         self._announce("cut_off", stream, reason=reason)
         if self._open is not None:
@@ -317,15 +354,21 @@ class Connections:
         return self.coordinator.connected.keys()
 
     def stream_of(self, device: int) -> Stream | None:
+        """The stream of a device; None unless that stream has sent Ready."""
         return self._by_device[device] if device in self.ready_devices else None
 
     def drop_if_banned(self, device: int) -> None:
         """End the stream of a device if all devices on it are banned."""
-        if (stream := self._by_device.get(device)) and (refusal := self._refusal(stream)):
+        stream = self._by_device.get(device)
+        if stream is None:
+            return
+        refusal = self._refusal(stream)
+        if refusal is not None:
             self._dismiss(stream)
             stream.end(refusal)
 
     def _refusal(self, stream: Stream) -> MessageError | None:
+        """The error for a stream whose devices are all banned; None for any other stream."""
         banned = self.coordinator.roster.banned
         first = stream.devices[0]
         if not all(device in banned for device in stream.devices):
@@ -392,9 +435,15 @@ class Connections:
 
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
-        busy = [device for device, stream in self._by_device.items() if self.final.is_due(stream)]
-        self.unnotified.expect([*self.coordinator.absent(), *busy], encode_finished(rounds))
-        await self.unnotified.tell([x for x in self.streams.values() if not self.final.is_due(x)])
+        told_later = self.coordinator.absent()
+        told_now = []
+        for stream in self.streams.values():
+            if self.final.is_due(stream):
+                told_later.extend(stream.devices)
+            else:
+                told_now.append(stream)
+        self.unnotified.expect(told_later, encode_finished(rounds))
+        await self.unnotified.tell(told_now)
 
     @property
     def _open(self) -> OpenRound | None:
@@ -402,9 +451,10 @@ class Connections:
 
     def _asked(self, *, with_busy: bool = False) -> Collection[Stream]:
         """The ready streams that have a participant of the open round; all between rounds."""
-        if self._open is None or (participants := self._open.plan.participants) is None:
+        opened = self._open
+        if opened is None or opened.plan.participants is None:
             return self.ready
-        devices = self._open.cohort.devices if with_busy else participants
+        devices = opened.cohort.devices if with_busy else opened.plan.participants
         return {self._by_device[device] for device in devices if device in self.ready_devices}
 
     def warn(self, warnings: Iterable[str]) -> None:

@@ -45,10 +45,12 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
+
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
         session.hooks = [*session.hooks, *connections.hooks]
         for device in session.last_excluded:  # a device that is not banned was revoked
             connections.exclude_revoked(device, "its certificate was revoked")
+
         self.service = TrainingService(prepared, connections, peers)
         self._worker = HookWorker(session, connections)
         self._recorder = Recorder(session, results, checkpoints, connections, self._worker)
@@ -58,21 +60,10 @@ class TrainingRun:
         """Run all rounds, and return the summary; it is written even if RoundError is raised."""
         session = self._session
         connections = self.connections
-        if (resumed := self._results.resumed) is not None:
-            round = resumed.snapshot.round
-            again = self._results.repeated_rounds
-            connections.emit("resumed", round=round, file=str(resumed.path), again=again)
-        if earlier := connections.totals.unfinished.bytes_to_json():
-            connections.emit("unfinished", traffic=earlier)
+        self._announce_resumption()
         try:
             if not session.is_over:
-                await self._waiter.wait_for_start(max_connections)
-                if open_columns(self._prepared.experiment.problem):
-                    self._set_scales()
-                connections.emit("started", round=session.state.round)
-                connections.count_traffic()
-                connections.totals.start_clock()
-                self._recorder.save_restart()
+                await self._start(max_connections)
                 await self._run_rounds()
                 connections.close()
                 await self._recorder.record_all()  # here, so that an error still gets a summary
@@ -84,8 +75,11 @@ class TrainingRun:
             raise
         finally:
             summary = await self._write_results(transport)
-        logged = connections.traffic.congestion.warnings
-        connections.warn(each for each in summary.get("warnings", ()) if each not in logged)
+
+        already_logged = connections.traffic.congestion.warnings
+        warnings = summary.get("warnings", ())
+        connections.warn(warning for warning in warnings if warning not in already_logged)
+
         if session.failure is None or not session.is_resumable:
             await connections.finish(session.state.round)
         else:
@@ -95,26 +89,72 @@ class TrainingRun:
             raise session.failure
         return summary
 
+    def _announce_resumption(self) -> None:
+        connections = self.connections
+        resumed = self._results.resumed
+        if resumed is not None:
+            connections.emit(
+                "resumed",
+                round=resumed.snapshot.round,
+                file=str(resumed.path),
+                again=self._results.repeated_rounds,
+            )
+        unfinished_traffic = connections.totals.unfinished.bytes_to_json()
+        if unfinished_traffic:
+            connections.emit("unfinished", traffic=unfinished_traffic)
+
+    async def _start(self, max_connections: int) -> None:
+        """Wait for the devices, and prepare the first round."""
+        connections = self.connections
+        await self._waiter.wait_for_start(max_connections)
+        if open_columns(self._prepared.experiment.problem):
+            self._set_scales()
+
+        connections.emit("started", round=self._session.state.round)
+        connections.count_traffic()
+        connections.totals.start_clock()
+        self._recorder.save_restart()
+
+    async def _wait_to_open(self) -> bool:
+        """Wait until the next round may open; return False if the run ends first."""
+        if self._waiter.may_proceed():
+            return True
+        await self._recorder.record_all()  # the wait may be long
+        if self._session.is_over:
+            return False
+        return await self._waiter.wait()
+
+    async def _wait_to_close(self) -> bool:
+        """Wait until the open round may close; return False if an evaluation ends the run first."""
+        if self._session.is_over:
+            return False
+        may_close = await self._waiter.wait()
+        if not may_close:
+            return False
+        is_over = await self._recorder.poll()
+        return not is_over
+
     async def _run_rounds(self) -> None:
         session = self._session
         connections = self.connections
         recorder = self._recorder
         while not session.is_over:
-            if not self._waiter.may_proceed():
-                await recorder.record_all()  # the wait may be long
-                if session.is_over or not await self._waiter.wait():
-                    return
+            if not await self._wait_to_open():
+                return
 
             started = time.perf_counter()
             opened = self._open_round()
             await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
             await recorder.record()  # only now, because devices are idle until the broadcast
-            if session.is_over or not await self._waiter.wait() or await recorder.poll():
+            if not await self._wait_to_close():
                 return
 
             replied = time.perf_counter()
             closed = await self._close_round(opened)
-            recorder.closed = closed, replied - started, time.perf_counter() - replied
+            reply_seconds = replied - started
+            close_seconds = time.perf_counter() - replied
+            recorder.closed = closed, reply_seconds, close_seconds
+
             may_stop = session.may_stop_after(closed)
             del opened, closed  # they hold the round's model
             if session.is_over:  # a hook may still add rounds
@@ -154,10 +194,13 @@ class TrainingRun:
     def stop(self, reason: str) -> None:
         """End the run before its next round."""
         self.connections.stop(reason)
+        self._stop_hooks()
+        self._recorder.save_during_evaluation()
+
+    def _stop_hooks(self) -> None:
         self._worker.stop()
         for hook in self.connections.hooks:
             hook.stop()
-        self._recorder.save_during_evaluation()
 
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
@@ -173,9 +216,7 @@ class TrainingRun:
         connections = self.connections
         totals = self._results.totals
         ended = time.monotonic()
-        self._worker.stop()
-        for hook in connections.hooks:
-            hook.stop()
+        self._stop_hooks()
         connections.run_is_over = True
         connections.close()
         write = self._results.finish_run
@@ -193,7 +234,8 @@ class TrainingRun:
             # Stop the transfers of the last round, so that the summary has all of their bytes.
             for stream in connections.ready:
                 stream.drop_round()
-            if is_interrupted := session.failure is not None and session.is_resumable:
+            is_interrupted = session.failure is not None and session.is_resumable
+            if is_interrupted:
                 connections.interrupt()
             await connections.traffic.settle(ended, is_interrupted=is_interrupted)
         finally:
@@ -209,13 +251,17 @@ class TrainingRun:
         totals = self._results.totals
         unfinished = totals.unfinished.bytes_to_json()
         summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
-        summary |= {"transport": transport} | totals.summary() | connections.final.summary()
+        summary["transport"] = transport
+        summary |= totals.summary()
+        summary |= connections.final.summary()
         for hook in connections.hooks:
             summary |= hook.summary()
-        slow = connections.slow.warnings(session.totals)
+
+        warnings = connections.slow.warnings(session.totals)
         if delayed := session.coordinator.delays():
-            slow.append(connections.slow.describe_delay(delayed))
-        if warnings := [*slow, *connections.traffic.congestion.warnings]:
+            warnings.append(connections.slow.describe_delay(delayed))
+        warnings += connections.traffic.congestion.warnings
+        if warnings:
             summary["warnings"] = [*warnings, *summary.get("warnings", ())]
         return summary
 

@@ -33,6 +33,7 @@ class Simulation:
     Limit BLAS to one thread, as in any run, because the number of threads changes the rounding.
 
     Args:
+        job: The run.
         per_process: The number of devices per simulated process; they share a message and a link.
         participation: Replays a recorded run: each round's missing and rejected replies, sample
             counts and findings.
@@ -41,7 +42,8 @@ class Simulation:
         snapshot: The snapshot from which the run resumes.
         observe: Called with each assignment that devices compute, and their payloads.
 
-    Raises ConfigError if the attack is an external program, or the snapshot does not fit the job.
+    Raises:
+        ConfigError: The attack is an external program, or the snapshot does not fit the job.
     """
 
     def __init__(
@@ -139,18 +141,28 @@ class Simulation:
     def finish(self) -> None:
         """Give the final model to the devices, and add their metrics to the summary."""
         session = self.session
-        reports = dict[int, SiteReport]()
-        if session.failure is None and (evaluator := session.method.local.evaluator) is not None:
-            final = session.recorded_state
-            for process in self._processes:
-                metrics = [evaluator.final_metrics(i, final.model, final.buffers) for i in process]
-                reports |= parse_report(encode_report(session.state.round, metrics), process)[1]
-            session.add_final_reports(reports)
+        evaluator = session.method.local.evaluator
+        if session.failure is not None or evaluator is None:
+            return
+
+        final = session.recorded_state
+        reports: dict[int, SiteReport] = {}
+        for process in self._processes:
+            metrics = [
+                evaluator.final_metrics(device, final.model, final.buffers) for device in process
+            ]
+            # Encoding applies the same checks as in a networked run.
+            message = encode_report(session.state.round, metrics)
+            _, process_reports = parse_report(message, process)
+            reports.update(process_reports)
+        session.add_final_reports(reports)
 
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded is not None
-        return self.session.snapshot(self._recorded_states).with_transit(*self._recorded_transit)
+        snapshot = self.session.snapshot(self._recorded_states)
+        plans, clock, delta_bases = self._recorded_transit
+        return snapshot.with_transit(plans, clock, delta_bases)
 
     def _claim_samples(self, opened: OpenRound, recorded: Participation) -> None:
         """State the devices' sample counts.
@@ -161,7 +173,8 @@ class Simulation:
         samples = self._samples
         if recorded.samples:
             accepted = recorded.accepted(self.session.method.device_count) & samples.keys()
-            samples = {**{device: samples[device] for device in accepted}, **recorded.samples}
+            configured = {device: samples[device] for device in accepted}
+            samples = {**configured, **recorded.samples}
         opened.samples = samples
         self.session.coordinator.handle(events.Claimed(samples))
 
@@ -216,14 +229,19 @@ class Simulation:
         session.coordinator.restore(clock["coordinator"])
         if clock["arrivals"]:
             self.arrivals.restore(clock["arrivals"])
-            self._models.update({tuple(process): model for process, model in clock["models"]})
+            for process, model_id in clock["models"]:
+                self._models[tuple(process)] = model_id
 
     def _disconnect(self, departed: set[int]) -> None:
         """End the processes whose devices are all banned, and stop their attacks."""
-        devices = self._devices
-        if not departed or not any(map(departed.issuperset, self._processes)):
+        if not departed:
             return
-        self._processes = [each for each in self._processes if not departed.issuperset(each)]
+        remaining = [process for process in self._processes if not departed.issuperset(process)]
+        if len(remaining) == len(self._processes):
+            return
+        self._processes = remaining
+
+        devices = self._devices
         # Banned honest devices are still computed, because an omniscient attacker simulates them.
         idle = devices.attackers.difference(*self._processes)
         slots = [slot for slot, device in enumerate(devices.group.devices) if device not in idle]
@@ -235,7 +253,10 @@ def _known_model(job: Job, session: Session) -> int | None:
     sent = session.state.sent
     if sent is None:
         return None
-    if not session.state.round:
+    if session.state.round == 0:
         return sent.id if job.shares_initial_model else None
-    has_all = session.coordinator.devices.per_round is None
-    return sent.updates[-1].base if sent.updates and has_all else None
+
+    all_had_previous_round = session.coordinator.devices.per_round is None
+    if sent.updates and all_had_previous_round:
+        return sent.updates[-1].base
+    return None
