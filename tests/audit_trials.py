@@ -22,7 +22,7 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 import comlad
-from comlad.audit import Auditor, Case, Verdict, Verifier, rounds_alike
+from comlad.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import Prepared, prepare, read_experiment
@@ -103,7 +103,9 @@ def audit_different_host(
             claimed = pickle.load(other.stdout)
             own = _arithmetic(prepared)
             is_match = claimed.fingerprint == own.fingerprint
-            is_exact = rounds_alike(prepared.method, claimed, own.build, is_match=is_match)
+            is_exact = has_same_arithmetic(
+                prepared.method, claimed, own.build, fingerprint_matches=is_match
+            )
             verifier = Verifier(prepared.method, () if is_exact else None)
             scale = verifier.first_scale(ServerState(0, prepared.initial_model()))
             bound = 2 * rounding_bound(prepared.objective, prepared.method.local.minibatches.size)

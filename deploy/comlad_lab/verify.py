@@ -17,9 +17,9 @@ from comlad.audit import (
     Reassignment,
     Rollback,
     Verifier,
-    false_alarm_risk,
     has_negligible_tolerance,
-    rounds_alike,
+    has_same_arithmetic,
+    why_honest_hosts_may_fail,
 )
 from comlad.config import error_context, require
 from comlad.coordinator import events
@@ -86,7 +86,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         server = Arithmetic(build=summary["versions"]["build"])
         # True if this host's floating-point results should equal the server's.
-        is_alike = rounds_alike(prepared.method, server, describe_build(), is_match=False)
+        is_alike = has_same_arithmetic(prepared.method, server, describe_build())
         yield from _check_findings(directory, prepared, participation, is_alike=is_alike)
         yield from _check_rollbacks(participation)
         if rounds:
@@ -146,7 +146,7 @@ def _check_findings(
         heterogeneous = prepared.experiment.audit.heterogeneous or ()
     verifier = Verifier(prepared.method, heterogeneous)
     unmatched = read_findings(directory)
-    can_confirm = is_alike or not false_alarm_risk(prepared.method)
+    can_confirm = is_alike or not why_honest_hosts_may_fail(prepared.method)
 
     for round, recorded in enumerate(participation):
         assert recorded.audit is not None
@@ -294,7 +294,7 @@ def _auditing_session(prepared: Prepared, *, is_alike: bool) -> Session:
         is_unset = prepared.experiment.audit.heterogeneous is None
         tolerates_rounding = is_unset and has_negligible_tolerance(prepared.method)
     else:
-        risk = false_alarm_risk(prepared.method)
+        risk = why_honest_hosts_may_fail(prepared.method)
         if risk:
             message = f"--rounds requires the server's CPU type and builds, because {risk}"
             raise ConfigError(message, key="--rounds", code="mismatch")

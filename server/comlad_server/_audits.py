@@ -6,7 +6,12 @@ from pathlib import Path
 
 from numpy.random import default_rng
 
-from comlad.audit import Auditor, arithmetic_risk, has_negligible_tolerance, rounds_alike
+from comlad.audit import (
+    Auditor,
+    has_negligible_tolerance,
+    has_same_arithmetic,
+    why_tolerance_is_unsafe,
+)
 from comlad.errors import MessageError, Status
 from comlad.rounds import Work, describe_build
 from comlad.runs import Finding
@@ -76,14 +81,16 @@ class AuditEnforcement(ServerHook):
         if not claims.audited:
             reason = "this run is audited, but the device does not support audits"
             raise MessageError(reason, status, key="audited", code="missing")
-        if rounds_alike(self._method, claims.arithmetic, self._build, is_match=is_match):
+        if has_same_arithmetic(
+            self._method, claims.arithmetic, self._build, fingerprint_matches=is_match
+        ):
             return
 
         if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
             self._auditor.heterogeneous.update(devices)
         elif not self._auditor.heterogeneous.issuperset(devices):
             ids = sorted({*self._auditor.heterogeneous, *devices})
-            if risk := arithmetic_risk(self._method):
+            if risk := why_tolerance_is_unsafe(self._method):
                 fix = f" (audits cannot allow a tolerance, because {risk})"
             else:
                 fix = f", or start the server with audit.heterogeneous = {ids}"

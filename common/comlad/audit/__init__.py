@@ -16,10 +16,10 @@ arXiv 1912.09528. See docs/guides/audits.md.
 from comlad.audit._auditor import Auditor, RoundAudit
 from comlad.audit._commitments import Case, CommittedStates, SentReply
 from comlad.audit._comparison import (
-    arithmetic_risk,
-    false_alarm_risk,
     has_negligible_tolerance,
-    rounds_alike,
+    has_same_arithmetic,
+    why_honest_hosts_may_fail,
+    why_tolerance_is_unsafe,
 )
 from comlad.audit._debts import Debt
 from comlad.audit._kept_replies import KeptReplies
@@ -44,10 +44,10 @@ __all__ = [
     "SentReply",
     "Verdict",
     "Verifier",
-    "arithmetic_risk",
-    "false_alarm_risk",
     "has_negligible_tolerance",
+    "has_same_arithmetic",
     "needs_commitments",
-    "rounds_alike",
+    "why_honest_hosts_may_fail",
+    "why_tolerance_is_unsafe",
     "with_audit_defaults",
 ]

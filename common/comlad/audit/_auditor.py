@@ -204,6 +204,7 @@ class Auditor(RoundHook):
         self.findings: list[Finding] = []
         self.debts = Debts(self.verifier, coordinator, self.findings)
 
+        self._has_closed_round = False  # `audit` is unset until then
         self._draw: Draw | None = None  # from `closing` until `closed`
         self._replayed: AuditRecord | None = None  # the recorded audits, if a run is replayed
         # If an estimator's only state is the previous model, the server keeps that model here.
@@ -306,10 +307,10 @@ class Auditor(RoundHook):
         self.audit = RoundAudit(
             verifier=self.verifier, plan=plan, sent=sent, pending=cases, scale=self.scale
         )
+        self._has_closed_round = True
 
     def wanted_states(self) -> list[StateRequest]:
-        has_closed_round = hasattr(self, "audit")
-        fresh = self.audit.wanted_states() if has_closed_round else []
+        fresh = self.audit.wanted_states() if self._has_closed_round else []
         return [*fresh, *self.debts.wanted_states()]
 
     def work_after_close(self) -> Iterator[Work]:

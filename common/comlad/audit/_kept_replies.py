@@ -20,7 +20,7 @@ class KeptReplies:
         self._verifier = auditor.verifier
         self._scale = auditor.scale
         self._has_commitments = auditor.has_commitments
-        # The correct state, by device id and by the digest that the device committed to.
+        # For each device id, maps each committed digest to the correct state.
         self._states: dict[int, dict[bytes, StateVectors]] = defaultdict(dict)
 
     def verify(self, *, is_drawn: bool) -> dict[int, str]:
@@ -30,7 +30,7 @@ class KeptReplies:
             is_drawn: Whether to verify the replies. Otherwise only the private states are updated.
 
         Returns:
-            By device id, the fault in each verified reply, or an empty string if it passed.
+            A mapping from device id to the fault in its reply, which is empty if the reply passed.
         """
         if not (is_drawn or self._has_commitments):
             return {}

@@ -14,7 +14,7 @@ from functools import partial
 from statistics import median
 
 from comlad.audit._auditor import Auditor
-from comlad.audit._comparison import rounds_alike
+from comlad.audit._comparison import has_same_arithmetic
 from comlad.audit._rollback import HonestStates, Rollback
 from comlad.rounds import Arithmetic, HookState, RoundHook, ServerState, describe_build
 
@@ -41,7 +41,7 @@ class Lookback(RoundHook):
         build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
         earlier = Arithmetic(build=saved.values["build"] if saved else build)
-        self._is_enabled = rounds_alike(auditor.method, earlier, build, is_match=False)
+        self._is_enabled = has_same_arithmetic(auditor.method, earlier, build)
         self._build = build if self._is_enabled else _MIXED_BUILDS
         # Maps a device id to the history position at which its next lookback starts, together
         # with the states that an honest device can have at that position.

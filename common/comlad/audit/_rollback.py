@@ -51,8 +51,8 @@ _STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
 _LENGTH_BYTES = 4
 Arrays = Mapping[str, NDArray[Any]]
 
-# The states from which an honest device may continue. They are keyed by `LastAccepted.next_round`,
-# because a skipped round discards the new state.
+# The states from which an honest device may continue, keyed by `LastAccepted.next_round`. There is
+# more than one key, because a device returns to its earlier state if a round is skipped.
 HonestStates = dict[int, list[StateVectors]]
 
 
@@ -76,7 +76,7 @@ class Rollback(RoundHook):
     def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
         self._auditor = auditor
         self._method = auditor.method
-        values, arrays = saved or HookState({"searched_in": (), "unchecked": ()}, {})
+        values, arrays = saved or HookState({"unchecked": ()}, {})
         max_bytes = int(auditor.settings.history_mb * 1e6)
         self.history = History(max_bytes, arrays.get("history"))
         # Maps a device id to the round of its last search.

@@ -109,7 +109,16 @@ class Audit(Validated):
         return count
 
     def resolved(self, state: StateLayout, rounding: float, participants: int) -> "Audit":
-        """The table with its defaults; raises ConfigError if the `rounding_bound` is too wide."""
+        """Return the table with the defaults of `per_round` and `alert`.
+
+        Args:
+            state: The layout of the devices' state, which determines whether audits need uploads.
+            rounding: The problem's bound on rounding errors, relative to the largest gradient.
+            participants: The number of devices per round.
+
+        Raises:
+            ConfigError: Rounding errors are so large that they could hide an attack.
+        """
         if rounding > MAX_TOLERANCE:
             message = (
                 f"[audit] cannot tell attacks from rounding errors of {rounding:.1e} (the limit is "
@@ -128,7 +137,7 @@ class Audit(Validated):
 
 
 class Draw:
-    """Draws the audited replies of one round, which `rounds_left` further rounds follow.
+    """Samples the replies to audit in one round. `rounds_left` more rounds follow that round.
 
     Draws are independent, so a device learns nothing from having been audited. In a networked run,
     `rng` must not derive from the seed, which attackers may know.

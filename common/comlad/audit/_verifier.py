@@ -1,13 +1,15 @@
 """Recompute one reply, and decide whether an honest device could have sent it.
 
-A host with the server's arithmetic must pass the first of three tests. A host that may round
-differently (see `_comparison`) must pass any one of them:
+A reply from a host with the server's arithmetic must pass the first of three tests. A reply from a
+host that may round differently (see `_comparison`) must pass any one of them:
 
 1. It has exactly the bytes that the server computes.
-2. It comes from a vector within 2τ of the server's, where τ is the rounding bound times S.
-3. The same with a measured tolerance: the distance that the server's own vector moves when the
-   model is perturbed by a few units in the last place. This covers effects that no bound does, such
-   as a ReLU input that hosts round to opposite sides of 0, or local steps that amplify rounding.
+2. It comes from a vector whose coordinates are within 2τ of the server's. τ is the problem's
+   relative rounding bound times the scale S, which is the largest gradient coordinate so far.
+3. It passes the second test with a measured tolerance: the distance that the server's own vector
+   moves when the model is perturbed by a few units in the last place. This covers effects that the
+   rounding bound misses, such as a ReLU input that hosts round to opposite sides of 0, or local
+   steps that amplify rounding.
 """
 
 from collections.abc import Container, Iterator
@@ -19,7 +21,7 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.audit._commitments import Case, SentReply, private_state, state_digest
-from comlad.audit._comparison import could_give, to_dense
+from comlad.audit._comparison import could_produce, to_dense
 from comlad.audit._settings import MAX_TOLERANCE
 from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.errors import ConfigError, MessageError
@@ -71,8 +73,8 @@ class _Recomputation(NamedTuple):
 class Verifier:
     """Verifies the replies to a method. It must be used by one thread at a time.
 
-    The `heterogeneous` devices may round differently (default: all). With a local optimizer none
-    may, because AdamW turns a rounding error into a full step.
+    The `heterogeneous` devices may round differently (default: all). With a local optimizer, no
+    device may, because AdamW amplifies a rounding error to the size of a step.
     """
 
     def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
@@ -88,7 +90,7 @@ class Verifier:
 
     @np.errstate(all="ignore")
     def verify(self, case: Case, scale: float) -> Verdict:
-        """Audit a reply; `scale` is S after the earlier audits."""
+        """Audit a reply; `scale` is `Verdict.scale` after the earlier audits."""
         if not case.has_committed_states():
             return Verdict(scale, "the estimator state that it sent differs from its commitment")
         try:
@@ -101,7 +103,7 @@ class Verifier:
             scale = max(scale, honest.largest_gradient)
 
         if _has_bytes(honest.payload, case.sent):
-            committed = case.sent.after
+            committed = case.sent.after  # empty if the method has no private state
             if not committed or state_digest(honest.state_after(honest.payload)) == committed:
                 return Verdict(scale)
 
@@ -121,7 +123,11 @@ class Verifier:
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
-        """Return S near x_0; raises ConfigError if a reply there cannot be reproduced."""
+        """Measure `Verdict.scale` near the initial model.
+
+        Raises:
+            ConfigError: Replies are not deterministic, or are too sensitive to rounding errors.
+        """
         assignment = plan_round(self._method, initial).assignment_for([0])
         model = assignment.model.copy()
         model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
@@ -143,7 +149,7 @@ class Verifier:
         if self._is_exact or honest.has_diverged:
             return 0.0
 
-        # One stable trial is enough: a single jump of a gradient is no reason to refuse.
+        # One stable trial is enough, because even a stable gradient can jump, as at a ReLU's kink.
         shift = _STABILITY_SHIFT_FLOAT32 if model.itemsize == 4 else _STABILITY_SHIFT_FLOAT64
         for perturbed in islice(self._perturbed(case, shift), _STABILITY_TRIALS):
             change = np.abs(perturbed.residual - honest.residual).max()
@@ -208,7 +214,7 @@ class Verifier:
         tolerance = rounding_tolerance
         while True:
             allowed = tolerance + state_rounding
-            if not could_give(compressor, honest.residual, allowed, sent=payload, draws=draws):
+            if not could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
                 reason = _describe_difference(to_dense(payload, like=expected), expected)
             elif case.after is None:
                 committed = case.sent.after

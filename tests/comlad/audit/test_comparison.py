@@ -8,7 +8,7 @@ import pytest
 from audit_trials import COMPRESSOR_TABLES
 from samples import draws, fresh_rng
 
-from comlad.audit._comparison import could_give
+from comlad.audit._comparison import could_produce
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 
 RANDOM = {"kind": "random-sparsification", "keep": 20}
@@ -27,7 +27,7 @@ ALL = [
 
 def passes(compressor: Compressor, own: Any, other: Any, tolerance: float, seed: int = 0) -> bool:
     same = partial(draws, seed, bytes(16))
-    return could_give(compressor, own, tolerance, compressor.compress(other, same()), same)
+    return could_produce(compressor, own, tolerance, compressor.compress(other, same()), same)
 
 
 def test_covers_every_compressor() -> None:
@@ -65,4 +65,4 @@ def test_fails_true_values_at_coordinates_of_the_attackers_choice() -> None:
     random = COMPRESSORS.read(RANDOM)
 
     assert not passes(top, own, own * (own < 60), 1e-4)
-    assert not could_give(random, own, 1e-4, random.compress(own, draws(1)), draws)
+    assert not could_produce(random, own, 1e-4, random.compress(own, draws(1)), draws)

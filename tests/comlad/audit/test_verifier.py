@@ -14,7 +14,7 @@ from audit_trials import audit_different_host
 from expected_errors import raises
 from samples import fresh_rng, small
 
-from comlad.audit import Auditor, Case, SentReply, Verifier, arithmetic_risk
+from comlad.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
 from comlad.audit._commitments import state_digest
 from comlad.errors import MessageError
 from comlad.experiment import Prepared
@@ -218,4 +218,4 @@ def test_keeps_the_dropout_of_a_reply_while_it_measures_rounding(tmp_path: Path)
     changed = with_vector(case, np.float32(1.01) * np.frombuffer(case.sent.values, np.float32))
 
     assert Verifier(prepared.method).verify(changed, 0).reason
-    assert arithmetic_risk(prepared.method)
+    assert why_tolerance_is_unsafe(prepared.method)

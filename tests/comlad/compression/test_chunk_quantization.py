@@ -7,7 +7,7 @@ import pytest
 from expected_errors import raises
 from samples import draws, fresh_rng
 
-from comlad.audit._comparison import could_give
+from comlad.audit._comparison import could_produce
 from comlad.compression import ChunkQuantization, RoundRobin, TopK, keep_for_bits
 from comlad.compression._chain import Chain
 from comlad.compression._quantizers import unpack_codes
@@ -61,8 +61,8 @@ def test_is_contractive_and_passes_audits(bits: int) -> None:
         near = quantizer.compress(vector + rng.uniform(-1e-5, 1e-5, len(vector)), draws())
 
         assert lost(quantizer, vector) <= 1 - quantizer.alpha(len(vector))
-        assert could_give(quantizer, vector, 1e-5, near, draws)
-        assert not could_give(quantizer, 1.02 * vector, 1e-5, near, draws)
+        assert could_produce(quantizer, vector, 1e-5, near, draws)
+        assert not could_produce(quantizer, 1.02 * vector, 1e-5, near, draws)
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from comlad.audit import (
     Lookback,
     Reassignment,
     Rollback,
-    arithmetic_risk,
     has_negligible_tolerance,
     needs_commitments,
+    why_tolerance_is_unsafe,
 )
 from comlad.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
@@ -96,7 +96,7 @@ class Audits(Feature):
             )
 
     def adapt(self, method: Method) -> Method:
-        risk = arithmetic_risk(method) if self.settings.heterogeneous else None
+        risk = why_tolerance_is_unsafe(method) if self.settings.heterogeneous else None
         if risk:
             message = (
                 f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
