@@ -9,9 +9,9 @@ from coordinator_driver import Driver
 from comlad.coordinator import SILENCE_S, DeviceStatus, Tally, events
 
 
-def waiting_for_device_0(**keys: Any) -> Driver:
-    """A round with f = 1 in which four of five devices have replied at once."""
-    driver = Driver(**{"tolerate": 1} | keys).open()
+def waiting_for_device_0(tolerate: int = 1, **keys: Any) -> Driver:
+    """A round in which four of five devices have replied at once."""
+    driver = Driver(tolerate=tolerate, **keys).open()
     driver.reply(1, 2, 3, 4)
     return driver
 

@@ -259,7 +259,7 @@ SAMPLES = (30, 25, 20, 15, 10)
 
 def weighted(samples: Iterable[int] = SAMPLES, **keys: Any) -> Driver:
     """Five devices with these claims. The largest one may be Byzantine."""
-    driver = Driver(is_weighted=True, **{"tolerate": 1, "cap": 1.0} | keys)
+    driver = Driver(is_weighted=True, tolerate=1, cap=1.0, **keys)
     driver.handle(events.Claimed(dict(enumerate(samples))))
     return driver
 
