@@ -190,6 +190,8 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
     compute_s = rng.choice([0.0, 0.0, 0.1, 0.7])
     # Some settings ask the server to give up on slow sites, even if a round needs them.
     is_impatient = "deadline_s" in devices or "too_few" in devices
+    if tables["problem"]["kind"] == "external" and "repeats" in devices:
+        is_impatient = True  # if an attacker declines, the wait ends with the repeats
     is_awaited = not set(group).isdisjoint(devices.get("always_await", ()))
     slow_share = 0.2 if is_awaited or devices["tolerate"] == 0 else 0.03
     if (is_awaited or not is_impatient) and rng.random() < slow_share:

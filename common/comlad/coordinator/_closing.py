@@ -250,7 +250,8 @@ class RoundWait:
             return [*actions, MayClose()]
 
         reason = f"round {cohort.round}: {too_few.reason}"
-        if self._is_anyone_active(now) and not self._devices.skips_rounds:
+        ends_in_skip = self._devices.skips_rounds or self._policy.may_be_held_up(cohort)
+        if self._is_anyone_active(now) and not ends_in_skip:
             self._repeats_left = self._devices.repeats  # only deadlines without progress count
         if self._devices.too_few == "stop" or not self._repeats_left or not missing:
             if missing:
@@ -268,8 +269,11 @@ class RoundWait:
         attacker could use up every round that also draws a slow honest device.
         """
         devices = self._devices
-        if self._policy.is_declined(self._cohort) or not devices.skips_rounds:
-            return self._policy.may_skip(self._cohort)
+        if self._policy.is_declined(self._cohort):
+            return True
+        if not devices.skips_rounds:
+            return self._policy.may_be_held_up(self._cohort) and not self._repeats_left
+
         is_patient = devices.too_few == "repeat" and devices.deadline_s is None
         return not (is_patient and self._repeats_left and self._is_anyone_active(now))
 

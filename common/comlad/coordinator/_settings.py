@@ -65,6 +65,8 @@ class Devices(Validated):
             With `per_round`, "repeat" acts like "skip", except that without `deadline_s` it first
             extends the round while a missing device is still at work.
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
+            If a script has skipped the round and at most f other devices are missing, the round is
+            skipped instead.
         missing: How a missing device is counted. "slow" assumes that it is honest, so f stays the
             same, and a round needs more than 2f updates. "fault" assumes that it is Byzantine, and
             lowers f; during an outage, attackers can then train the model alone.

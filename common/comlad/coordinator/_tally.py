@@ -62,7 +62,7 @@ class TallyPolicy:
         counts = self._count(cohort)
         # A round that may not be skipped closes only once it has its quorum. Do not check that
         # again, because a run may be replayed with a different quorum.
-        if self.may_skip(cohort) or not counts.accepted:
+        if self.may_skip(cohort) or self.may_be_held_up(cohort) or not counts.accepted:
             too_few = self._below_quorum(counts) or self._without_awaited(cohort)
             if too_few:
                 return too_few
@@ -98,6 +98,17 @@ class TallyPolicy:
         if not declined or self.devices.too_few == "stop":
             return False
         return declined == len(cohort.missing) or declined > self.devices.tolerated
+
+    def may_be_held_up(self, cohort: Cohort) -> bool:
+        """Return True if a script has declined, and all other missing devices may be attackers.
+
+        Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
+        forever, or stop the run at this round after every resume.
+        """
+        declined = len(cohort.having(DeviceStatus.DECLINED))
+        if not declined or self.devices.too_few == "stop":
+            return False
+        return len(cohort.missing) - declined <= self.devices.tolerated
 
     def can_draw(self, available: int, excluded: int) -> bool:
         """Return True if a sampled round would suffice when all of its participants reply."""

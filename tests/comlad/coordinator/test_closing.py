@@ -415,6 +415,21 @@ class TestTooFewReplies:
         assert len(driver.actions(events.Extended)) == 2
         driver.too_few()
 
+    @pytest.mark.parametrize("computes", [False, True])
+    def test_an_attacker_cannot_hold_up_a_round_that_a_script_declines(
+        self, computes: bool
+    ) -> None:
+        driver = Driver(count=4, tolerate=1, repeats=2).open()
+        driver.reply(0, 1)
+        driver.decline(2)
+
+        for _ in range(3):
+            driver.work(3, 200, computes=computes)
+
+        assert driver.actions(events.MayClose)
+        assert len(driver.actions(events.Extended)) == 2
+        driver.too_few()
+
     def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
         driver = self.opened()
         driver.decline(2, 3)
