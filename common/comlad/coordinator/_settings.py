@@ -41,8 +41,8 @@ class Devices(Validated):
             one in 10⁶ rounds exceeds, and stays below half of `per_round`.
         deadline_s: The number of seconds after which a round closes even if replies are missing. By
             default, a round waits for each device until its download, computation or upload has
-            made no progress for 60 s. If f is 0 and there is no grace period, it waits for as long as
-            the device is connected.
+            made no progress for 60 s. If f is 0 and there is no grace period, it waits for as long
+            as the device is connected.
         always_await: The ids of devices without whose reply a round does not close, however slow
             they are. They are exempt from `deadline_s`, `grace` and `wait_budget` while they are
             connected. If one is disconnected, the round has too few replies.

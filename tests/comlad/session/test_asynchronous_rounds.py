@@ -355,13 +355,13 @@ def test_large_cached_updates_are_spooled(tmp_path: Path) -> None:
     assert model_sha256(simulation.session.state.model) == expected
 
 
-def test_silent_attackers_among_3f_devices_need_the_setting_that_the_error_names() -> None:
+def test_silent_attackers_among_3f_devices_stop_the_run_unless_they_count_as_faulty() -> None:
     silent = "devices.byzantine=3", 'attack={kind="crash"}', ASYNCHRONOUS
-    with pytest.raises(RoundError) as error:
+    with pytest.raises(RoundError, match="attackers could be the majority") as error:
         digest(experiment(*silent))
-    (fix,) = re.findall(r'\[devices\] (missing = "\w+")', str(error.value))
+    assert "fault" not in str(error.value)  # unsafe advice if the silent devices are honest
 
-    found = records(Simulation(experiment(*silent, f"devices.{fix}")))
+    found = records(Simulation(experiment(*silent, "devices.missing='fault'")))
 
     assert not any(each.skipped for each in found)
 
