@@ -21,7 +21,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from comlad.coordinator import Coordinator, Devices, DeviceStatus, Tally
+from comlad.coordinator import Coordinator, Devices, ReplyStatus, Tally
 from comlad.errors import RoundError
 from comlad.estimators import Vector
 from comlad.rounds import Replies
@@ -397,4 +397,4 @@ def _broken_invariant(coordinator: Coordinator) -> str | None:
     return None
 
 
-_STATUSES = [status for status in DeviceStatus if status is not DeviceStatus.IDLE]
+_STATUSES = [status for status in ReplyStatus if status is not ReplyStatus.IDLE]

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from comlad.audit._settings import COMMITMENT_BYTES
 from comlad.coding import Coding
 from comlad.compression import Buffer
-from comlad.coordinator import Cohort, DeviceStatus
+from comlad.coordinator import Cohort, ReplyStatus
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
 from comlad.method import Extras
@@ -85,7 +85,7 @@ class RawReplies:
     @property
     def sent(self) -> dict[int, SentReply]:
         """The replies of all devices that are neither excluded nor suspended."""
-        ignored = self.cohort.excluded | self.cohort.having(DeviceStatus.SUSPENDED)
+        ignored = self.cohort.excluded | self.cohort.having(ReplyStatus.SUSPENDED)
         return {device: reply for device, reply in self._sent.items() if device not in ignored}
 
     def add(self, device: int, values: Buffer, indices: bytes) -> bytes:

@@ -21,7 +21,7 @@ promises in docs/concepts/threat-model.md.
 """
 
 from comlad.coordinator import events
-from comlad.coordinator._cohort import CacheView, Cohort, DeviceStatus
+from comlad.coordinator._cohort import CacheView, Cohort, ReplyStatus
 from comlad.coordinator._coordinator import Coordinator
 from comlad.coordinator._exchanges import SILENCE_S, Exchange
 from comlad.coordinator._roster import Roster
@@ -36,12 +36,12 @@ __all__ = [
     "CacheView",
     "Cohort",
     "Coordinator",
-    "DeviceStatus",
     "Devices",
     "Exchange",
     "ExponentialBackoff",
     "Process",
     "ProgressTimer",
+    "ReplyStatus",
     "Roster",
     "Tally",
     "TallyPolicy",

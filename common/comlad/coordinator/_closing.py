@@ -15,7 +15,7 @@ use up all rounds. Only scripts that decline a round can have it skipped at once
 import math
 from collections.abc import Collection, Iterable, Mapping
 
-from comlad.coordinator._cohort import Cohort, DeviceStatus
+from comlad.coordinator._cohort import Cohort, ReplyStatus
 from comlad.coordinator._exchanges import SILENCE_S, Exchanges
 from comlad.coordinator._settings import SHORTEST_DEADLINE_S
 from comlad.coordinator._stragglers import Stragglers
@@ -198,7 +198,7 @@ class RoundWait:
             return True
         if self._devices.grace_factor is None:
             return False
-        awaits_this_round = not cohort.having(DeviceStatus.BUSY).isdisjoint(cohort.sent)
+        awaits_this_round = not cohort.having(ReplyStatus.BUSY).isdisjoint(cohort.sent)
         return now >= self._grace_end or not awaits_this_round
 
     def _note_delay(self, now: float) -> None:
@@ -336,7 +336,7 @@ class RoundWait:
         """The median reply time of the devices that have replied or are awaited; maybe infinite."""
         cohort = self._cohort
         times = []
-        for device in cohort.accepted | cohort.having(DeviceStatus.REJECTED):
+        for device in cohort.accepted | cohort.having(ReplyStatus.REJECTED):
             exchange = self._exchanges.latest(device)
             if exchange is not None and exchange.seconds < math.inf:
                 times.append(exchange.seconds)

@@ -1,4 +1,4 @@
-"""The devices of one round, each in exactly one `DeviceStatus`.
+"""The devices of one round, each in exactly one `ReplyStatus`.
 
 Everybody may read a `Cohort`. Only the coordinator holds the `MutableCohort` behind it.
 """
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from comlad.errors import ErrorCode
 
 
-class DeviceStatus(Enum):
+class ReplyStatus(Enum):
     """The state of a device in a round; docs/concepts/architecture.md has the diagram."""
 
     IDLE = auto()  # it was not drawn, and owes no reply that could count
@@ -28,7 +28,7 @@ class DeviceStatus(Enum):
 
 
 # The states in which an update of the device would still be validated.
-_EXPECTED = (DeviceStatus.UNSENT, DeviceStatus.BUSY, DeviceStatus.SILENT, DeviceStatus.DECLINED)
+_EXPECTED = (ReplyStatus.UNSENT, ReplyStatus.BUSY, ReplyStatus.SILENT, ReplyStatus.DECLINED)
 
 
 class CacheView(NamedTuple):
@@ -67,10 +67,10 @@ class Cohort:
             self.devices = tuple(sorted([*participants, *earlier_rounds]))
         self.distrusted = cache.rejected
 
-        self._by_status: dict[DeviceStatus, set[int]] = {status: set() for status in _STATUSES}
-        self._by_status[DeviceStatus.UNSENT].update(self.devices)
-        self._by_status[DeviceStatus.UNSENT].difference_update(earlier_rounds)
-        self._by_status[DeviceStatus.BUSY].update(earlier_rounds)
+        self._by_status: dict[ReplyStatus, set[int]] = {status: set() for status in _STATUSES}
+        self._by_status[ReplyStatus.UNSENT].update(self.devices)
+        self._by_status[ReplyStatus.UNSENT].difference_update(earlier_rounds)
+        self._by_status[ReplyStatus.BUSY].update(earlier_rounds)
         self._expected = set(self.devices)  # an index of the states in _EXPECTED
 
         self._earlier_rounds = dict(earlier_rounds)
@@ -85,13 +85,13 @@ class Cohort:
         self._pending: dict[int, int] = {}
         self._accepted_before_suspension: set[int] = set()
 
-    def status(self, device: int) -> DeviceStatus:
+    def status(self, device: int) -> ReplyStatus:
         for status, devices in self._by_status.items():
             if device in devices:
                 return status
-        return DeviceStatus.IDLE
+        return ReplyStatus.IDLE
 
-    def having(self, status: DeviceStatus) -> Set[int]:
+    def having(self, status: ReplyStatus) -> Set[int]:
         """The devices in a state other than IDLE."""
         return self._by_status[status]
 
@@ -103,19 +103,19 @@ class Cohort:
     @property
     def missing(self) -> Set[int]:
         """The devices among `devices` that are neither accepted, rejected nor excluded."""
-        suspended = self._by_status[DeviceStatus.SUSPENDED]
+        suspended = self._by_status[ReplyStatus.SUSPENDED]
         if not suspended:
             return self._expected
         return self._expected | suspended.intersection(self.devices)
 
     @property
     def accepted(self) -> Set[int]:
-        return self._by_status[DeviceStatus.ACCEPTED]
+        return self._by_status[ReplyStatus.ACCEPTED]
 
     @property
     def excluded(self) -> Set[int]:
         """All excluded devices of the run, even those that are not among `devices`."""
-        return self._by_status[DeviceStatus.EXCLUDED]
+        return self._by_status[ReplyStatus.EXCLUDED]
 
     @property
     def rejected(self) -> Mapping[int, str]:
@@ -204,12 +204,12 @@ class Cohort:
 
     def any_replied(self, devices: Collection[int]) -> bool:
         """Return True if an update of one of these devices was accepted or rejected."""
-        accepted = self._by_status[DeviceStatus.ACCEPTED]
-        rejected = self._by_status[DeviceStatus.REJECTED]
+        accepted = self._by_status[ReplyStatus.ACCEPTED]
+        rejected = self._by_status[ReplyStatus.REJECTED]
         return not (accepted.isdisjoint(devices) and rejected.isdisjoint(devices))
 
 
-_STATUSES = tuple(status for status in DeviceStatus if status is not DeviceStatus.IDLE)
+_STATUSES = tuple(status for status in ReplyStatus if status is not ReplyStatus.IDLE)
 
 
 class MutableCohort(Cohort):
@@ -219,40 +219,40 @@ class MutableCohort(Cohort):
         """UNSENT or SILENT → BUSY."""
         devices = set(devices)
         self._sent |= devices
-        self._move(devices, (DeviceStatus.UNSENT, DeviceStatus.SILENT), DeviceStatus.BUSY)
+        self._move(devices, (ReplyStatus.UNSENT, ReplyStatus.SILENT), ReplyStatus.BUSY)
 
     def give_up(self, devices: Iterable[int]) -> None:
         """BUSY → UNSENT, or → IDLE if the device was busy with an earlier round and not drawn."""
         for device in devices:
-            if device not in self._by_status[DeviceStatus.BUSY]:
+            if device not in self._by_status[ReplyStatus.BUSY]:
                 continue
             self._earlier_rounds.pop(device, None)
-            status = DeviceStatus.UNSENT if self.is_drawn(device) else DeviceStatus.IDLE
-            self._move({device}, (DeviceStatus.BUSY,), status)
+            status = ReplyStatus.UNSENT if self.is_drawn(device) else ReplyStatus.IDLE
+            self._move({device}, (ReplyStatus.BUSY,), status)
 
     def arrive(self, devices: Iterable[int]) -> None:
         """BUSY → SILENT, at the end of a reply that arrives in time."""
         devices = set(devices)
         self._arrived |= devices
-        self._move(devices, (DeviceStatus.BUSY,), DeviceStatus.SILENT)
+        self._move(devices, (ReplyStatus.BUSY,), ReplyStatus.SILENT)
 
     def decline(self, devices: Iterable[int]) -> None:
         """BUSY → DECLINED."""
-        self._move(set(devices), (DeviceStatus.BUSY,), DeviceStatus.DECLINED)
+        self._move(set(devices), (ReplyStatus.BUSY,), ReplyStatus.DECLINED)
 
     def accept(self, devices: Iterable[int]) -> None:
         """Any state in which an update is expected → ACCEPTED."""
-        self._move(set(devices), _EXPECTED, DeviceStatus.ACCEPTED)
+        self._move(set(devices), _EXPECTED, ReplyStatus.ACCEPTED)
 
     def retract(self, devices: Iterable[int]) -> None:
         """ACCEPTED → SILENT."""
-        self._move(set(devices), (DeviceStatus.ACCEPTED,), DeviceStatus.SILENT)
+        self._move(set(devices), (ReplyStatus.ACCEPTED,), ReplyStatus.SILENT)
 
     def reject(self, device: int, reason: str, code: ErrorCode) -> None:
         """Any state in which an update is expected → REJECTED."""
         if device not in self._expected:
             return
-        self._move({device}, _EXPECTED, DeviceStatus.REJECTED)
+        self._move({device}, _EXPECTED, ReplyStatus.REJECTED)
         self._rejected[device] = reason
         if code == "not-finite":
             self._not_finite += 1
@@ -260,34 +260,34 @@ class MutableCohort(Cohort):
     def suspend(self, device: int) -> None:
         """Any state but REJECTED and EXCLUDED → SUSPENDED."""
         status = self.status(device)
-        if status in (DeviceStatus.REJECTED, DeviceStatus.EXCLUDED):
+        if status in (ReplyStatus.REJECTED, ReplyStatus.EXCLUDED):
             return
-        if status is DeviceStatus.ACCEPTED:
+        if status is ReplyStatus.ACCEPTED:
             self._accepted_before_suspension.add(device)
         self._remove(device)
-        self._by_status[DeviceStatus.SUSPENDED].add(device)
+        self._by_status[ReplyStatus.SUSPENDED].add(device)
 
     def reinstate(self, device: int, *, is_busy: bool) -> None:
         """SUSPENDED → ACCEPTED if it was accepted before; otherwise BUSY, UNSENT or IDLE.
 
         A device `is_busy` if its reply to this round is still on its way.
         """
-        if device not in self._by_status[DeviceStatus.SUSPENDED]:
+        if device not in self._by_status[ReplyStatus.SUSPENDED]:
             return
         if device in self._accepted_before_suspension:
-            status = DeviceStatus.ACCEPTED
+            status = ReplyStatus.ACCEPTED
         elif is_busy:
-            status = DeviceStatus.BUSY
+            status = ReplyStatus.BUSY
         else:  # any reply that it has sent was ignored
             self._earlier_rounds.pop(device, None)
             self._arrived.discard(device)
-            status = DeviceStatus.UNSENT if self.is_drawn(device) else DeviceStatus.IDLE
-        self._move({device}, (DeviceStatus.SUSPENDED,), status)
+            status = ReplyStatus.UNSENT if self.is_drawn(device) else ReplyStatus.IDLE
+        self._move({device}, (ReplyStatus.SUSPENDED,), status)
 
     def exclude(self, device: int, reason: str) -> None:
         """Any state → EXCLUDED."""
         self._remove(device)
-        self._by_status[DeviceStatus.EXCLUDED].add(device)
+        self._by_status[ReplyStatus.EXCLUDED].add(device)
         if device in self.devices:
             self._rejected[device] = reason
 
@@ -308,7 +308,7 @@ class MutableCohort(Cohort):
 
     def close(self, oldest_round: int) -> None:
         """Fix `pending`, given the oldest round whose replies count in the next round."""
-        for device in self._by_status[DeviceStatus.BUSY]:
+        for device in self._by_status[ReplyStatus.BUSY]:
             if self.round_of(device) >= oldest_round:
                 self._pending[device] = self.round_of(device)
 
@@ -316,15 +316,13 @@ class MutableCohort(Cohort):
         """Stop counting on the replies in transit, because the round has ended with a rollback."""
         self._pending.clear()
 
-    def _move(
-        self, devices: set[int], sources: Iterable[DeviceStatus], target: DeviceStatus
-    ) -> None:
+    def _move(self, devices: set[int], sources: Iterable[ReplyStatus], target: ReplyStatus) -> None:
         for source in sources:
             moved = self._by_status[source] & devices
             if not moved:
                 continue
             self._by_status[source] -= moved
-            if target is not DeviceStatus.IDLE:
+            if target is not ReplyStatus.IDLE:
                 self._by_status[target] |= moved
             if target in _EXPECTED:
                 self._expected |= moved

@@ -12,7 +12,7 @@ from typing import Any
 from comlad.aggregation import Weighting
 from comlad.coordinator import events
 from comlad.coordinator._closing import RoundWait
-from comlad.coordinator._cohort import NO_CACHE, CacheView, Cohort, DeviceStatus, MutableCohort
+from comlad.coordinator._cohort import NO_CACHE, CacheView, Cohort, MutableCohort, ReplyStatus
 from comlad.coordinator._exchanges import SILENCE_S, Exchange, Exchanges, Progress
 from comlad.coordinator._final import FinalWait
 from comlad.coordinator._roster import Ban, MutableRoster, Roster
@@ -394,7 +394,7 @@ class Coordinator:
         devices = process
         if cohort.participants is not None:
             devices = tuple(device for device in process if cohort.is_drawn(device))
-        suspended = cohort.having(DeviceStatus.SUSPENDED)
+        suspended = cohort.having(ReplyStatus.SUSPENDED)
         is_suspended = all(device in suspended for device in devices)
         return () if is_suspended or cohort.any_replied(process) else devices
 
@@ -574,7 +574,7 @@ def _note_in_cohort(  # noqa: PLR0911  # one case for each event
             return devices
         case events.Declined(devices):
             cohort.decline(devices)
-            return cohort.having(DeviceStatus.DECLINED) & set(devices)
+            return cohort.having(ReplyStatus.DECLINED) & set(devices)
         case events.Rejected(device, reason, code):
             cohort.reject(device, reason, code)
             return [device]

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Weighting
-from comlad.coordinator._cohort import Cohort, DeviceStatus
+from comlad.coordinator._cohort import Cohort, ReplyStatus
 from comlad.coordinator._settings import Devices
 from comlad.errors import ErrorCode
 from comlad.method import RoundAggregator
@@ -94,7 +94,7 @@ class TallyPolicy:
 
     def is_declined(self, cohort: Cohort) -> bool:
         """Return True if waiting is futile: all missing devices have declined, or more than f."""
-        declined = len(cohort.having(DeviceStatus.DECLINED))
+        declined = len(cohort.having(ReplyStatus.DECLINED))
         if not declined or self.devices.too_few == "stop":
             return False
         return declined == len(cohort.missing) or declined > self.devices.tolerated
@@ -105,7 +105,7 @@ class TallyPolicy:
         Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
         forever, or stop the run at this round after every resume.
         """
-        declined = len(cohort.having(DeviceStatus.DECLINED))
+        declined = len(cohort.having(ReplyStatus.DECLINED))
         if not declined or self.devices.too_few == "stop":
             return False
         return len(cohort.missing) - declined <= self.devices.tolerated
@@ -192,7 +192,7 @@ class TallyPolicy:
     def _without_awaited(self, cohort: Cohort) -> TooFew | None:
         """Require a reply from each device in [devices] always_await, even if it is empty."""
         for device in self.devices.always_await:
-            if cohort.status(device) in (DeviceStatus.UNSENT, DeviceStatus.BUSY):
+            if cohort.status(device) in (ReplyStatus.UNSENT, ReplyStatus.BUSY):
                 return TooFew(f"device {device} has not replied, and is in [devices] always_await")
         return None
 
@@ -204,7 +204,7 @@ class TallyPolicy:
 
     def _with_cause(self, too_few: TooFew, cohort: Cohort) -> TooFew:
         """Add the first rejection, and diagnose divergence if honest replies are not finite."""
-        invalid = cohort.having(DeviceStatus.REJECTED)
+        invalid = cohort.having(ReplyStatus.REJECTED)
         if not invalid:
             return too_few
 

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression import Buffer, Payload, mask_for, read_all
-from comlad.coordinator import Coordinator, DeviceStatus, events
+from comlad.coordinator import Coordinator, ReplyStatus, events
 from comlad.errors import MessageError, Status
 from comlad.method import Method, is_finite
 from comlad.process.memory import release
@@ -133,7 +133,7 @@ class Replies:
         """Return True for the first reply of a device that may not know that it does not count."""
         if device in self._ignored or device not in self.cohort.devices:
             return False
-        return self.cohort.status(device) in (DeviceStatus.EXCLUDED, DeviceStatus.SUSPENDED)
+        return self.cohort.status(device) in (ReplyStatus.EXCLUDED, ReplyStatus.SUSPENDED)
 
     def _apply_hooks(self, device: int, values: Buffer, indices: bytes) -> Reply:
         """Show a reply to the hooks, which remove their trailers from its index bytes."""

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from comlad.coordinator import Action, Coordinator, DeviceStatus, Process, events
+from comlad.coordinator import Action, Coordinator, Process, ReplyStatus, events
 from comlad.errors import RoundError
 from comlad.runs import Participation
 from comlad.session._processes import SimulatedProcesses
@@ -137,4 +137,4 @@ class RecordedArrivals(ArrivalSource):
         arrived = recorded.accepted(coordinator.devices.count).union(recorded.arrived)
         groups = [group for group in coordinator.owed if not arrived.isdisjoint(group)]
         coordinator.handle(events.Replied(groups))
-        coordinator.handle(events.Dismissed(cohort.having(DeviceStatus.BUSY) - recorded.pending))
+        coordinator.handle(events.Dismissed(cohort.having(ReplyStatus.BUSY) - recorded.pending))

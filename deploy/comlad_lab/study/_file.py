@@ -224,7 +224,7 @@ class Study(_Settings):
 
 
 @dataclass(frozen=True)
-class _TopLevelKeys(_Settings):
+class _StudyKeys(_Settings):
     """The top-level keys of a study file, as they are written."""
 
     name: str | None = None
@@ -312,7 +312,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
     with error_context(f"{path}:"):
         _refuse_misplaced_experiment(tables, written)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
-        keys = read_fields(_TopLevelKeys, top_level, _NESTED_KEYS)
+        keys = read_fields(_StudyKeys, top_level, _NESTED_KEYS)
 
         experiment, base = _merge_into_base_file(
             _table(tables, "experiment"), directory, "[experiment] from"

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import SILENCE_S, DeviceStatus, Tally, events
+from comlad.coordinator import SILENCE_S, ReplyStatus, Tally, events
 
 
 def waiting_for_device_0(tolerate: int = 1, **keys: Any) -> Driver:
@@ -165,7 +165,7 @@ class TestDefaultDeadline:
         driver.handle(events.Accepted([3]))
         driver.handle(events.Replied([(3, 4)]))
 
-        assert driver.cohort.status(4) is DeviceStatus.SILENT
+        assert driver.cohort.status(4) is ReplyStatus.SILENT
         assert driver.proceeds_at() == 15
 
     def test_ends_soon_after_a_late_reply_has_fixed_the_median(self) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from coordinator_driver import TRIM_ONE, Driver
 
-from comlad.coordinator import DeviceStatus, Tally, events
+from comlad.coordinator import ReplyStatus, Tally, events
 
 
 class TestParticipants:
@@ -21,7 +21,7 @@ class TestParticipants:
 
         assert driver.cohort.participants == (0, 1, 3, 4)
         assert driver.join(2) == []
-        assert driver.cohort.status(2) is DeviceStatus.IDLE
+        assert driver.cohort.status(2) is ReplyStatus.IDLE
 
     def test_are_drawn_from_the_recorded_devices_in_a_replay(self) -> None:
         coordinator = Driver(per_round=2).coordinator
@@ -75,10 +75,10 @@ class TestBusyProcess:
     def test_is_sent_no_round_until_it_replies(self) -> None:
         driver = without_device_4().open()
         assert driver.cohort.sent == {0, 1, 2, 3}
-        assert driver.cohort.status(4) is DeviceStatus.UNSENT
+        assert driver.cohort.status(4) is ReplyStatus.UNSENT
 
         assert driver.reply(4) == [events.Send([(4,)])]
-        assert driver.cohort.status(4) is DeviceStatus.BUSY
+        assert driver.cohort.status(4) is ReplyStatus.BUSY
         assert not driver.cohort.arrived
 
     def test_is_sent_nothing_if_it_has_left_since_its_reply(self) -> None:
@@ -168,7 +168,7 @@ class TestAsynchronousReply:
 
         driver.handle(event)
 
-        assert driver.cohort.status(4) is DeviceStatus.IDLE
+        assert driver.cohort.status(4) is ReplyStatus.IDLE
         assert driver.coordinator.awaited == driver.cohort.missing == {0, 1, 2, 3}
 
 
@@ -261,7 +261,7 @@ class TestReturningProcess:
         driver.handle(events.Replied([(0,)]))
 
         assert driver.join(0)[-1] == events.Send([(0,)])
-        assert driver.cohort.status(0) is DeviceStatus.BUSY
+        assert driver.cohort.status(0) is ReplyStatus.BUSY
 
 
 class TestVerdicts:

@@ -5,7 +5,7 @@ import math
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import DeviceStatus, Tally, events
+from comlad.coordinator import ReplyStatus, Tally, events
 
 
 def ban(device: int, first_round: int = 0) -> events.Banned:
@@ -166,7 +166,7 @@ class TestSuspension:
         driver.handle(events.Reinstated(2))
 
         assert driver.handle(events.Tick()) == []
-        assert driver.cohort.status(2) is DeviceStatus.BUSY
+        assert driver.cohort.status(2) is ReplyStatus.BUSY
 
     def test_sends_the_round_again_if_the_reply_was_ignored(self) -> None:
         driver = Driver(tolerate=1).open()
@@ -196,11 +196,11 @@ class TestSuspension:
             driver.open()
 
         driver.wait(0)
-        assert driver.cohort.status(2) is DeviceStatus.SUSPENDED
+        assert driver.cohort.status(2) is ReplyStatus.SUSPENDED
 
         driver.reply(2)
         driver.wait(0)
-        assert driver.cohort.status(2) is DeviceStatus.BUSY
+        assert driver.cohort.status(2) is ReplyStatus.BUSY
         assert driver.cohort.round_of(2) == 1
 
     def test_continues_if_it_is_renewed_before_the_next_tick(self) -> None:
@@ -210,7 +210,7 @@ class TestSuspension:
             driver.handle(event)
         driver.wait(0)
 
-        assert driver.cohort.status(2) is DeviceStatus.SUSPENDED
+        assert driver.cohort.status(2) is ReplyStatus.SUSPENDED
 
     def test_does_not_add_a_device_that_was_not_drawn(self) -> None:
         driver = Driver(tolerate=1, per_round=4)
@@ -220,7 +220,7 @@ class TestSuspension:
         driver.handle(events.Reinstated(2))
 
         assert driver.handle(events.Tick()) == []
-        assert driver.cohort.status(2) is DeviceStatus.IDLE
+        assert driver.cohort.status(2) is ReplyStatus.IDLE
 
     def test_does_not_hide_a_rejection(self) -> None:
         driver = Driver(tolerate=1).open()
@@ -228,7 +228,7 @@ class TestSuspension:
 
         driver.handle(events.Suspended(2))
 
-        assert driver.cohort.status(2) is DeviceStatus.REJECTED
+        assert driver.cohort.status(2) is ReplyStatus.REJECTED
 
     def test_gives_way_to_a_ban(self) -> None:
         driver = Driver(tolerate=2).open()
