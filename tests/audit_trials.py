@@ -25,7 +25,7 @@ import comlad
 from comlad.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import rounding_bound
 from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad.session import Simulation
@@ -119,7 +119,7 @@ def audit_different_host(
     return counts
 
 
-def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
+def _experiments(rounds: int, suite: str, every: int) -> Iterator[PreparedRun]:
     variants: list[dict[str, Any]] = [
         {"estimator": {"kind": kind}, "compressor": table}
         for kind in ESTIMATORS.builtin
@@ -163,12 +163,12 @@ def _experiments(rounds: int, suite: str, every: int) -> Iterator[Prepared]:
             yield prepare(read_experiment({**_BASE, **variant, "rounds": rounds}))
 
 
-def _arithmetic(prepared: Prepared) -> Arithmetic:
+def _arithmetic(prepared: PreparedRun) -> Arithmetic:
     probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
     return Arithmetic(probe.fingerprint(0), describe_build())
 
 
-def _emit(prepared: Prepared) -> None:
+def _emit(prepared: PreparedRun) -> None:
     """Run an experiment, and write the replies of each round to stdout, with both states."""
     pickle.dump(_arithmetic(prepared), sys.stdout.buffer)
     simulation = Simulation(prepared)

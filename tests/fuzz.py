@@ -28,7 +28,7 @@ from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
 from comlad.compression._float_types import ValueType
 from comlad.errors import MessageError, Status
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.method import Downlink
 from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.runs import ByteCount
@@ -68,7 +68,7 @@ WARM, REPORT = 2000, 100_000  # messages
 DETAILS = re.compile(r"\[[^a-z]*\]|-?(?:\d[\d.]*(?:e[+-]\d+)?|\binf\b|\bnan\b)")
 
 
-def setups() -> dict[str, Prepared]:
+def setups() -> dict[str, PreparedRun]:
     """An experiment for each format of indices and values, for long vectors and estimators."""
     prepared = {}
     for format, table in FORMATS.items():
@@ -115,7 +115,7 @@ class Server:
     event = pb.TrainRequest
     honest: list[Messages]
 
-    def __init__(self, prepared: Prepared) -> None:
+    def __init__(self, prepared: PreparedRun) -> None:
         self._prepared = prepared
         self._plan = first_plan(prepared)
         self.plan = self._plan.plan_id
@@ -159,7 +159,7 @@ class Device:
     event = pb.TrainResponse
     honest: list[Messages]
 
-    def __init__(self, prepared: Prepared, downlink: Downlink) -> None:
+    def __init__(self, prepared: PreparedRun, downlink: Downlink) -> None:
         self._prepared = prepared
         self._base = first_plan(prepared)
         self._welcome = welcome_to(prepared, (4, 1))
@@ -318,12 +318,12 @@ def _are_finite(replies: Replies) -> bool:
     return bool(np.isfinite(vectors[0] if isinstance(vectors, tuple) else vectors).all())
 
 
-def _experiment(compressor: Any, dimension: int = SHORT, **changes: Any) -> Prepared:
+def _experiment(compressor: Any, dimension: int = SHORT, **changes: Any) -> PreparedRun:
     problem = {"kind": "linear-regression", "dimension": dimension}
     return small(compressor=compressor, problem=problem, **changes)
 
 
-def _next_plan(base: RoundPlan, prepared: Prepared, downlink: Downlink) -> RoundPlan:
+def _next_plan(base: RoundPlan, prepared: PreparedRun, downlink: Downlink) -> RoundPlan:
     """The plan after `base`, with a model of which half has changed."""
     permutation = permutation_of(base)
     coding = prepared.experiment.coding

@@ -21,7 +21,7 @@ from comlad.config import PeerIdentity, read_keys
 from comlad.errors import RoundError
 from comlad.experiment import (
     ExternalAttack,
-    Prepared,
+    PreparedRun,
     code_directories,
     prepare,
     read_experiment,
@@ -53,7 +53,7 @@ class LoopbackServer:
 
     def __init__(
         self,
-        prepared: Prepared,
+        prepared: PreparedRun,
         out: Path,
         loop: asyncio.AbstractEventLoop,
         *,
@@ -165,7 +165,7 @@ class LoopbackServer:
         client = Client(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
-        if self._prepared.reporting.keys() & {*group}:
+        if self._prepared.held_out_by_device.keys() & {*group}:
             client.reports = True
             client.final = FinalModelRequest()
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
@@ -179,16 +179,16 @@ class LoopbackServer:
 
 @contextmanager
 def loopback_server(
-    experiment: dict[str, Any] | Prepared, directory: Path, **options: Any
+    experiment: dict[str, Any] | PreparedRun, directory: Path, **options: Any
 ) -> Iterator[LoopbackServer]:
     """A server for an experiment, which is stopped when the block ends."""
     with _event_loop() as loop:
-        if not isinstance(experiment, Prepared):
+        if not isinstance(experiment, PreparedRun):
             experiment = prepare(read_experiment(experiment))
         yield LoopbackServer(experiment, directory / "out", loop, **options)
 
 
-def run_on_loopback(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
+def run_on_loopback(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment with a client for each group of devices, and return its summary."""
     experiment = prepared.experiment
     honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)

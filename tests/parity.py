@@ -6,7 +6,7 @@ from typing import Any
 
 from loopback import run_on_loopback
 
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.runs import read_participation
 from comlad_lab.run import RunSettings, run_inprocess
 from comlad_server.result_files import Results
@@ -21,7 +21,7 @@ _NETWORK_KEYS = {
 }
 
 
-def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> dict[str, Any]:
+def compare_engines(prepared: PreparedRun, directory: Path, per_process: int) -> dict[str, Any]:
     """Run an experiment over loopback and in process, and return the summary if they agree."""
     networked = run_on_loopback(prepared, directory / "networked", per_process)
     run_simulated(prepared, directory / "simulated", per_process)
@@ -29,7 +29,7 @@ def compare_engines(prepared: Prepared, directory: Path, per_process: int) -> di
     return networked
 
 
-def run_simulated(prepared: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
+def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process, and return its summary."""
     with Results(out, prepared.experiment, overwrite=True) as results:
         return run_inprocess(prepared, results, RunSettings(per_process=per_process))

@@ -12,7 +12,7 @@ from samples import dense
 
 from comlad.config import with_assignments
 from comlad.datasets import Data
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import PROBLEMS, Objective
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
 
@@ -83,7 +83,7 @@ def hit_rate(
 
 
 def _sent(
-    prepared: Prepared, objective: Any, model: NDArray[Any], draws: int, seed: int
+    prepared: PreparedRun, objective: Any, model: NDArray[Any], draws: int, seed: int
 ) -> NDArray[Any]:
     """The payloads of devices that differ only in their keys, shape (rounds, draws, Q)."""
     keys = tuple((2 * draw + seed).to_bytes(16, "little") for draw in range(draws))

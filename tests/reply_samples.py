@@ -8,7 +8,7 @@ from samples import small
 
 from comlad.coding import Cyclic
 from comlad.compression import Payload
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import Assignment, RoundPlan
 from comlad.runs import ByteCount
 from comlad.wire import (
@@ -46,7 +46,7 @@ def round_to(broadcast: Broadcast, devices: Sequence[int], last_sent: int | None
     return sent[0] if len(sent) == 1 else b"".join(parse_response(m).chunk.data for m in sent)
 
 
-def welcome_to(prepared: Prepared, devices: Sequence[int]) -> Welcome:
+def welcome_to(prepared: PreparedRun, devices: Sequence[int]) -> Welcome:
     """The Welcome that the process of these devices receives."""
     data = encode_welcome(prepared, devices, encode_dataset(prepared.data.train).digest())
     return decode_welcome(parse_response(data).welcome)

@@ -17,7 +17,7 @@ from comlad.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
 from comlad.coordinator import events
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment, secrets_of
+from comlad.experiment import PreparedRun, prepare, read_experiment, secrets_of
 from comlad.method import RoundAggregator
 from comlad.rounds import (
     DeviceGroup,
@@ -106,7 +106,7 @@ def tables(*assignments: str, **changes: Any) -> dict[str, Any]:
     return with_assignments(given, assignments)
 
 
-def small(*assignments: str, **changes: Any) -> Prepared:
+def small(*assignments: str, **changes: Any) -> PreparedRun:
     """The experiment of `tables`, with its data."""
     return prepare(read_experiment(tables(*assignments, **changes)))
 
@@ -130,12 +130,12 @@ def exchanging(*assignments: str, **changes: Any) -> dict[str, Any]:
     return tables(*assignments, **chosen | own | changes)
 
 
-def uncompressed(*assignments: str, **changes: Any) -> Prepared:
+def uncompressed(*assignments: str, **changes: Any) -> PreparedRun:
     """The same experiment with dense replies in float64."""
     return small(*assignments, **{"compressor": None, **changes})
 
 
-def with_dense_aggregator(prepared: Prepared) -> Prepared:
+def with_dense_aggregator(prepared: PreparedRun) -> PreparedRun:
     """The same run with the aggregator stage that collects a dense matrix."""
     stage = prepared.method.aggregator
     copy = replace(prepared)
@@ -146,7 +146,7 @@ def with_dense_aggregator(prepared: Prepared) -> Prepared:
 
 
 def custom_group(
-    prepared: Prepared,
+    prepared: PreparedRun,
     attack: Attack | None = None,
     devices: Sequence[int] | None = None,
     *,
@@ -174,16 +174,16 @@ def config_error(invalid: Mapping[str, Any]) -> str:
     return str(caught.value)
 
 
-def initial_state(prepared: Prepared) -> ServerState:
+def initial_state(prepared: PreparedRun) -> ServerState:
     model = prepared.initial_model()
     return ServerState(0, model, sent=prepared.method.downlink.start(model, {}))
 
 
-def first_plan(prepared: Prepared) -> RoundPlan:
+def first_plan(prepared: PreparedRun) -> RoundPlan:
     return plan_round(prepared.method, initial_state(prepared))
 
 
-def replies_to(prepared: Prepared, plan: RoundPlan) -> Replies:
+def replies_to(prepared: PreparedRun, plan: RoundPlan) -> Replies:
     """The empty replies to a plan."""
     if plan.participants is not None:  # a test may have chosen them by hand
         devices = replace(prepared.experiment.devices, per_round=len(plan.participants))
@@ -193,7 +193,7 @@ def replies_to(prepared: Prepared, plan: RoundPlan) -> Replies:
     return Replies(prepared.method, plan, coordinator)
 
 
-def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
+def payloads_for(prepared: PreparedRun, plan: RoundPlan) -> tuple[Payload, ...]:
     """The payload of every device, in the order of their ids."""
     group = prepared.device_group()
     payloads, _ = device_messages(group, plan.assignment_for(group.devices), {})
@@ -202,7 +202,7 @@ def payloads_for(prepared: Prepared, plan: RoundPlan) -> tuple[Payload, ...]:
     return sent
 
 
-def open_inbox(prepared: Prepared) -> tuple[Inbox, RoundPlan, ByteCount]:
+def open_inbox(prepared: PreparedRun) -> tuple[Inbox, RoundPlan, ByteCount]:
     """The inbox of the first round, its plan and its byte count."""
     plan = first_plan(prepared)
     counted = ByteCount(prepared.experiment.devices.count)
@@ -243,7 +243,7 @@ def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
 
 
 def close_with(
-    prepared: Prepared,
+    prepared: PreparedRun,
     plan: RoundPlan,
     state: ServerState,
     payloads: Mapping[int, Payload],

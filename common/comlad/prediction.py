@@ -20,7 +20,7 @@ from threadpoolctl import threadpool_limits
 from comlad.config import error_context, load_references, read_toml
 from comlad.datasets import Encoding, SampleData, evaluation_data, far_columns, read_new_samples
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import Prepared, read_start_buffers
+from comlad.experiment import PreparedRun, read_start_buffers
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
 from comlad.process.threads import restoring_torch_threads
 from comlad.runs import reading
@@ -246,7 +246,7 @@ def load_model(directory: str | Path) -> Model:
     )
 
 
-def describe_model(prepared: Prepared, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
+def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> dict[str, Any] | None:
     """Build the contents of model.json, or return None if the model predicts no labels.
 
     The file describes how raw samples are encoded. For a linear model, it also contains the weights

@@ -23,7 +23,7 @@ from typing import Any
 from comlad.config import require, write_ids
 from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Experiment, ExternalAttack, Prepared, code_directories
+from comlad.experiment import Experiment, ExternalAttack, PreparedRun, code_directories
 from comlad.files import write_file
 from comlad.process.portability import require_posix
 from comlad.process.watchdog import watchdog
@@ -57,7 +57,7 @@ class ProcessError(ComladError):
 
 
 async def run_processes(
-    prepared: Prepared,
+    prepared: PreparedRun,
     directory: Path,
     per_process: int = 1,
     watch: Watch = lambda _: None,
@@ -390,7 +390,7 @@ def _read_summary(directory: Path) -> dict[str, Any]:
 
 
 def _device_commands(
-    prepared: Prepared, per_process: int, directory: Path, state: Path | None, keys: Path | None
+    prepared: PreparedRun, per_process: int, directory: Path, state: Path | None, keys: Path | None
 ) -> list[_DeviceCommand]:
     """The commands of all device processes: first the honest ones, then the Byzantine ones."""
     _check_can_run(prepared, per_process)
@@ -409,7 +409,7 @@ def _device_commands(
     # All data is on this machine anyway, so the devices may simulate privacy with reproducible
     # noise.
     honest_options = [*options, "--simulate-privacy"]
-    if prepared.reporting:
+    if prepared.held_out_by_device:
         honest_options.append("--report")
     commands = [_device_command(prepared, "comlad-device", ids, honest_options) for ids in honest]
 
@@ -421,7 +421,7 @@ def _device_commands(
     return commands
 
 
-def _check_can_run(prepared: Prepared, per_process: int) -> None:
+def _check_can_run(prepared: PreparedRun, per_process: int) -> None:
     experiment = prepared.experiment
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     is_valid = per_process == 1 or not experiment.uses_scripts
@@ -433,7 +433,7 @@ def _check_can_run(prepared: Prepared, per_process: int) -> None:
 
 
 def _device_command(
-    prepared: Prepared, program: str, ids: tuple[int, ...], options: Sequence[str]
+    prepared: PreparedRun, program: str, ids: tuple[int, ...], options: Sequence[str]
 ) -> _DeviceCommand:
     module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
     arguments = module_command(module, "--device", write_ids(ids), *options)
@@ -453,7 +453,7 @@ def _device_command(
 
 
 def _external_commands(
-    prepared: Prepared, attack: ExternalAttack, byzantine: _Groups
+    prepared: PreparedRun, attack: ExternalAttack, byzantine: _Groups
 ) -> list[_DeviceCommand]:
     arguments = list(attack.command)
     is_found = shutil.which(arguments[0]) is not None

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
-from comlad.experiment import Experiment, Prepared
+from comlad.experiment import Experiment, PreparedRun
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
@@ -76,7 +76,7 @@ class ScriptFailures:
 
 @contextmanager
 def running_scripts(
-    prepared: Prepared, check_signals: Callable[[], None] = lambda: None, *, strict: bool = False
+    prepared: PreparedRun, check_signals: Callable[[], None] = lambda: None, *, strict: bool = False
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
@@ -133,7 +133,7 @@ class _Script(ScriptProcess):
 
     def __init__(
         self,
-        prepared: Prepared,
+        prepared: PreparedRun,
         device: int,
         failures: ScriptFailures,
         check_signals: Callable[[], None],

@@ -22,7 +22,7 @@ from comlad.aggregation import Aggregation
 from comlad.config import invalid, require, require_packages, unknown
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
-    Prepared,
+    PreparedRun,
     changed_tables,
     describe_filled_in,
     prepare,
@@ -157,7 +157,7 @@ def _prepare(
     changes: Mapping[str, Any] | None,
     *,
     is_inprocess: bool,
-) -> Prepared:
+) -> PreparedRun:
     """Read an experiment from a dict or a file, apply the changes, and prepare it."""
     assignments = _assignments(changes, is_inprocess)
     if isinstance(experiment, Mapping):

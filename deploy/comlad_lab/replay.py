@@ -10,7 +10,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.attacks import StatefulAttack
 from comlad.config import error_context, write_ids
-from comlad.experiment import Experiment, Prepared, prepare, read_experiment, with_device_data
+from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment, with_device_data
 from comlad.runs import (
     Participation,
     RoundRecord,
@@ -108,7 +108,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
 
 
 def _devices_with_changed_data(
-    prepared: Prepared, simulation: Simulation, participation: Sequence[Participation]
+    prepared: PreparedRun, simulation: Simulation, participation: Sequence[Participation]
 ) -> list[int]:
     """The devices whose sample count in the replay differs from a recorded count."""
     counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
@@ -141,8 +141,8 @@ def attackers_have_state(experiment: Experiment) -> bool:
 
 
 def with_recorded_data(
-    prepared: Prepared, source: str, participation: Sequence[Participation]
-) -> Prepared:
+    prepared: PreparedRun, source: str, participation: Sequence[Participation]
+) -> PreparedRun:
     """Load the local data that a replay needs from `source`.
 
     Only the devices with an accepted reply are loaded, because the others may never have connected.

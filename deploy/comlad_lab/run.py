@@ -12,7 +12,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.errors import RoundError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, run_warnings, with_device_data
+from comlad.experiment import PreparedRun, run_warnings, with_device_data
 from comlad.rounds import process_groups
 from comlad.runs import Participation, RoundRecord
 from comlad.session import Simulation
@@ -74,7 +74,7 @@ class RunSettings:
     participation: Sequence[Participation] | None = None
 
 
-def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> Prepared:
+def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> PreparedRun:
     """Complete a prepared experiment for these settings, check it, and log its warnings.
 
     The result includes the devices' local data and, for a resumed run, the feature scales that are
@@ -100,7 +100,7 @@ def ready_to_run(prepared: Prepared, directory: Path, settings: RunSettings) -> 
     return prepared
 
 
-def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
+def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> PreparedRun:
     """Load the devices' local data. With `report`, honest devices hold out evaluation samples."""
     honest_groups, _ = process_groups(
         prepared.experiment.devices, prepared.experiment.seed, per_process=1
@@ -113,7 +113,7 @@ def with_local_data(prepared: Prepared, data: str, *, report: bool) -> Prepared:
 
 
 def run_prepared(
-    prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
+    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
 ) -> dict[str, Any]:
     """Run an experiment, write its results to `directory`, and return its summary.
 
@@ -147,7 +147,7 @@ def run_prepared(
 
 
 def _run_networked(
-    prepared: Prepared, directory: Path, settings: RunSettings, watch: Watch
+    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch
 ) -> dict[str, Any]:
     options = [f"--checkpoint-every={settings.checkpoint_every}"]
     if settings.resume:
@@ -188,7 +188,11 @@ def _run_networked(
 
 
 def _run_simulated(
-    prepared: Prepared, out: Path, settings: RunSettings, watch: Watch, resumed: Checkpoint | None
+    prepared: PreparedRun,
+    out: Path,
+    settings: RunSettings,
+    watch: Watch,
+    resumed: Checkpoint | None,
 ) -> dict[str, Any]:
     experiment = prepared.experiment
     # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
@@ -216,7 +220,7 @@ def _run_simulated(
 
 
 def run_inprocess(
-    prepared: Prepared,
+    prepared: PreparedRun,
     results: Results,
     settings: RunSettings,
     watch: Watch = lambda _: None,
@@ -314,7 +318,7 @@ def _publish_round(
     watch({"event": "round", **record.progress()})
 
 
-def _has_large_states(prepared: Prepared) -> bool:
+def _has_large_states(prepared: PreparedRun) -> bool:
     """Return True if the devices' optimizer states are too large to keep after a run finishes."""
     method = prepared.method
     total_bytes = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
@@ -327,14 +331,14 @@ def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
     watch({"event": "dashboard", "url": dashboard.url})
 
 
-def _drop_large_states(prepared: Prepared, directory: Path, summary: dict[str, Any]) -> None:
+def _drop_large_states(prepared: PreparedRun, directory: Path, summary: dict[str, Any]) -> None:
     """Delete large device states once a run has finished. A stopped run keeps them."""
     if "stopped" not in summary and _has_large_states(prepared):
         remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])
 
 
-def _warn_of_lost_states(prepared: Prepared, round: int) -> None:
+def _warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
     """Warn if a resumed run lacks device state that affects the model."""
     experiment = prepared.experiment
     state = experiment.device_state

@@ -24,7 +24,7 @@ from comlad.audit import (
 from comlad.config import error_context, require
 from comlad.coordinator import events
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
-from comlad.experiment import Prepared, prepare, read_experiment, read_start, reassigns_subsets
+from comlad.experiment import PreparedRun, prepare, read_experiment, read_start, reassigns_subsets
 from comlad.method import Extras
 from comlad.rounds import (
     Arithmetic,
@@ -137,7 +137,7 @@ def _digest(directory: Path, chain: str) -> str:
 
 
 def _check_findings(
-    directory: Path, prepared: Prepared, participation: History, is_alike: bool
+    directory: Path, prepared: PreparedRun, participation: History, is_alike: bool
 ) -> Iterator[str]:
     """Check the evidence of each finding, and yield one line per finding."""
     assert prepared.experiment.audit is not None
@@ -179,7 +179,7 @@ def _check_findings(
 
 
 def _check_evidence(
-    case: Case, prepared: Prepared, history: History, *, device: int, sentence: str
+    case: Case, prepared: PreparedRun, history: History, *, device: int, sentence: str
 ) -> None:
     """Check that the evidence has the recorded model and reply, and the planned task."""
     round = case.assignment.round
@@ -231,7 +231,7 @@ def _recorded_digests(participation: History, device: int, round: int) -> tuple[
     return None
 
 
-def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
+def _is_planned(case: Case, prepared: PreparedRun, earlier: History) -> bool:
     """Return True if the evidence has the task and mask that the seed and the record imply."""
     stated = case.assignment
     coding = prepared.experiment.coding
@@ -258,7 +258,7 @@ def _is_planned(case: Case, prepared: Prepared, earlier: History) -> bool:
 
 
 def _check_rounds(
-    run: RunReader, prepared: Prepared, participation: History, count: int, is_alike: bool
+    run: RunReader, prepared: PreparedRun, participation: History, count: int, is_alike: bool
 ) -> str:
     """Replay the whole run, since each model depends on the previous one."""
     assert prepared.experiment.audit is not None
@@ -286,7 +286,7 @@ def _check_rounds(
     return f"rounds: {text}"
 
 
-def _auditing_session(prepared: Prepared, *, is_alike: bool) -> Session:
+def _auditing_session(prepared: PreparedRun, *, is_alike: bool) -> Session:
     """Create a session whose auditor tolerates rounding differences where they may occur."""
     assert prepared.experiment.audit is not None
     session = Session(prepared)

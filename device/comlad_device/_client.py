@@ -17,7 +17,7 @@ from threadpoolctl import threadpool_limits
 from comlad.attacks import Attack
 from comlad.audit import CommittedStates, needs_commitments
 from comlad.config import write_ids
-from comlad.datasets import open_columns
+from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
 from comlad.method import ScriptUpdate
@@ -346,7 +346,9 @@ class Client:
         ids = write_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
 
-        if open_columns(welcome.problem):  # the server answers Ready with the columns' scales
+        if columns_without_scales(
+            welcome.problem
+        ):  # the server answers Ready with the columns' scales
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
             own_data.encode(welcome)

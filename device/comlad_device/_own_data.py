@@ -11,14 +11,14 @@ from comlad.attacks import Attack
 from comlad.config import error_context
 from comlad.datasets import (
     Samples,
+    columns_without_scales,
     device_arrays,
     device_column_warnings,
-    disclosed_scales,
     hold_out,
     is_on_devices,
-    open_columns,
     read_device_samples,
     scale_warnings,
+    scales_to_report,
     states_samples_at_join,
 )
 from comlad.errors import ConfigError
@@ -84,7 +84,7 @@ class OwnData:
         if self._reports:
             keys = dict(zip(welcome.devices, welcome.keys, strict=True))
             self.arrays, self.held_out = hold_out(problem, self.arrays, keys)
-        if not open_columns(problem):
+        if not columns_without_scales(problem):
             for warning in scale_warnings(problem, self._unscaled):
                 logger.warning("%s", warning)
             self._unscaled = {}
@@ -99,7 +99,7 @@ class OwnData:
         if self._reports:
             sizes = (len(self.held_out[device]["labels"]) for device in devices)
             claims = claims._replace(held_out=tuple(sizes))
-        if is_on_devices(problem) and open_columns(problem):
-            scales = (disclosed_scales(problem, self._unscaled[device]) for device in devices)
+        if is_on_devices(problem) and columns_without_scales(problem):
+            scales = (scales_to_report(problem, self._unscaled[device]) for device in devices)
             claims = claims._replace(scales=tuple(scales))
         return claims

@@ -12,7 +12,7 @@ from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
 from comlad.coordinator import Coordinator
 from comlad.datasets import Scales
 from comlad.errors import MessageError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad.runs import SiteReport, printable
 from comlad.wire import ReadyClaims
@@ -127,7 +127,7 @@ class Fingerprints:
     has matched once is not checked again.
     """
 
-    def __init__(self, prepared: Prepared) -> None:
+    def __init__(self, prepared: PreparedRun) -> None:
         experiment = prepared.experiment
         self._prepared = prepared
         self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)

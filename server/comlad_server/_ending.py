@@ -14,7 +14,7 @@ from typing import Any
 
 from comlad.coordinator import Coordinator, events
 from comlad.estimators import Vector
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.prediction import describe_model
 from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.runs import SiteReport
@@ -38,7 +38,7 @@ class FinalModelSender:
         self._rounds = -1
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
 
-    def publish(self, prepared: Prepared, rounds: int, model: Vector, buffers: Vector) -> None:
+    def publish(self, prepared: PreparedRun, rounds: int, model: Vector, buffers: Vector) -> None:
         """Make the model available. It is encoded only if a process asks for it."""
         self._rounds = rounds
         description = describe_model(prepared, model)

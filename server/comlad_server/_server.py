@@ -12,7 +12,7 @@ import numpy as np
 from comlad.config import split_address
 from comlad.coordinator import events
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, with_earlier_scales
+from comlad.experiment import PreparedRun, with_earlier_scales
 from comlad.problems import NO_BUFFERS
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import AcceptedConnections, CongestionControl
@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 _GRACE_S = 5.0
 
 
-async def run_program(prepared: Prepared, options: ServerOptions, observer: Observer) -> None:
+async def run_program(prepared: PreparedRun, options: ServerOptions, observer: Observer) -> None:
     """Run `serve`, and stop the run on a signal."""
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[str] = asyncio.Future()
@@ -65,7 +65,7 @@ async def run_program(prepared: Prepared, options: ServerOptions, observer: Obse
 
 
 async def serve(
-    prepared: Prepared, options: ServerOptions, observer: Observer, stop: asyncio.Future[str]
+    prepared: PreparedRun, options: ServerOptions, observer: Observer, stop: asyncio.Future[str]
 ) -> dict[str, Any]:
     """Train with the devices that connect, and return the contents of summary.json.
 
@@ -147,8 +147,8 @@ async def serve(
 
 
 def _find_earlier_run(
-    prepared: Prepared, options: ServerOptions
-) -> tuple[Prepared, Checkpoint | None, dict[str, Any] | None]:
+    prepared: PreparedRun, options: ServerOptions
+) -> tuple[PreparedRun, Checkpoint | None, dict[str, Any] | None]:
     """Find the run that --resume continues.
 
     Returns:
@@ -168,7 +168,7 @@ def _find_earlier_run(
     return prepared, checkpoint, None
 
 
-def _finished_run(prepared: Prepared, out: Path, rounds: int, observe: Observer) -> Connections:
+def _finished_run(prepared: PreparedRun, out: Path, rounds: int, observe: Observer) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     count = prepared.experiment.devices.count
     connections = Connections(Session(prepared).coordinator, ServerTotals(count), observe)

@@ -11,9 +11,9 @@ import grpc
 import grpc.aio
 
 from comlad.config import PeerIdentity
-from comlad.datasets import open_columns, states_samples_at_join
+from comlad.datasets import columns_without_scales, states_samples_at_join
 from comlad.errors import MessageError, Status
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.runs import Direction
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -49,7 +49,7 @@ _WHILE_CONNECTED = suppress(grpc.aio.BaseError)  # a write fails if the peer is 
 class TrainingService:
     """Implements TrainingService from proto/comlad/v1/training.proto."""
 
-    def __init__(self, prepared: Prepared, connections: Connections, peers: Peers) -> None:
+    def __init__(self, prepared: PreparedRun, connections: Connections, peers: Peers) -> None:
         self._prepared = prepared
         self._connections = connections
         self._peers = peers
@@ -57,7 +57,7 @@ class TrainingService:
 
         problem = prepared.experiment.problem
         needs_samples = states_samples_at_join(problem)
-        columns = len(open_columns(problem))
+        columns = len(columns_without_scales(problem))
         self._parse_ready = partial(
             parse_ready,
             needs_samples=needs_samples,
@@ -94,7 +94,7 @@ class TrainingService:
         name = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
 
-    def announce_scales(self, prepared: Prepared) -> None:
+    def announce_scales(self, prepared: PreparedRun) -> None:
         """Send the feature scales to the connected devices; later ones get them in Welcome."""
         self._prepared = prepared
         self._welcome = shared_welcome(prepared)

@@ -9,9 +9,9 @@ import time
 from typing import Any
 
 from comlad.coordinator import events
-from comlad.datasets import open_columns
+from comlad.datasets import columns_without_scales
 from comlad.errors import RoundError
-from comlad.experiment import Prepared, with_stated_scales
+from comlad.experiment import PreparedRun, with_reported_scales
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
@@ -30,7 +30,7 @@ class TrainingRun:
 
     def __init__(
         self,
-        prepared: Prepared,
+        prepared: PreparedRun,
         results: Results,
         checkpoints: Checkpoints,
         observe: Observer,
@@ -107,7 +107,7 @@ class TrainingRun:
         """Wait for the devices, and prepare the first round."""
         connections = self.connections
         await self._waiter.wait_for_start(max_connections)
-        if open_columns(self._prepared.experiment.problem):
+        if columns_without_scales(self._prepared.experiment.problem):
             self._set_scales()
 
         connections.emit("started", round=self._session.state.round)
@@ -204,7 +204,7 @@ class TrainingRun:
 
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
-        self._prepared = with_stated_scales(self._prepared, self.connections.claims.scales)
+        self._prepared = with_reported_scales(self._prepared, self.connections.claims.scales)
         self.connections.warn(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
         write_experiment_file(self._results.directory, self._prepared.experiment)

@@ -12,9 +12,9 @@ import grpc
 import grpc.aio
 
 from comlad.config import SERVER, Keys, is_loopback, read_keys
-from comlad.datasets import is_on_devices, open_columns
+from comlad.datasets import columns_without_scales, is_on_devices
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.process.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.wire import transport_bound
 from comlad_server._options import ServerOptions, cannot_listen
@@ -34,7 +34,7 @@ _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
 def listen(
-    prepared: Prepared,
+    prepared: PreparedRun,
     options: ServerOptions,
     credentials: grpc.ServerCredentials | None,
     max_connections: int,
@@ -124,11 +124,11 @@ def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
 
 
 def transport_options(
-    prepared: Prepared, max_connections: int, keepalive_s: float, max_outage_s: float
+    prepared: PreparedRun, max_connections: int, keepalive_s: float, max_outage_s: float
 ) -> list[tuple[str, int]]:
     """The channel options of the gRPC server, which bound the resources of each peer."""
     problem = prepared.experiment.problem
-    columns = len(open_columns(problem))
+    columns = len(columns_without_scales(problem))
     has_reports = is_on_devices(problem)
     max_message_bytes = transport_bound(prepared.method, columns, has_reports=has_reports)
     return [
@@ -162,7 +162,7 @@ def transport_options(
     ]
 
 
-def connection_limit(prepared: Prepared) -> int:
+def connection_limit(prepared: PreparedRun) -> int:
     """Return the maximum number of connections, raising the open-file limit if necessary."""
     wanted = prepared.experiment.devices.count + SPARE_CONNECTIONS
     try:

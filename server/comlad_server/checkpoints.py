@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from comlad.datasets import open_columns
+from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
-    Prepared,
+    PreparedRun,
     fixed_settings,
     python_files,
     with_earlier_scales,
@@ -138,7 +138,7 @@ class Checkpoints:
     A checkpoint is due after each multiple of `every` rounds; 0 disables checkpoints.
     """
 
-    def __init__(self, directory: Path, prepared: Prepared, every: int, start: int = 0) -> None:
+    def __init__(self, directory: Path, prepared: PreparedRun, every: int, start: int = 0) -> None:
         self._directory = directory / "checkpoints"
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
@@ -149,7 +149,7 @@ class Checkpoints:
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
         self._last_attempted_round = start  # the round of the last attempt
 
-    def set_scales(self, prepared: Prepared) -> None:
+    def set_scales(self, prepared: PreparedRun) -> None:
         """Record the experiment with the feature scales that devices have reported."""
         self._run_identity["experiment"] = fixed_settings(prepared.experiment)
 
@@ -196,7 +196,7 @@ class Checkpoints:
 
 
 def find_checkpoint(
-    directory: Path, prepared: Prepared, path: Path | None = None
+    directory: Path, prepared: PreparedRun, path: Path | None = None
 ) -> Checkpoint | None:
     """Read the checkpoint at `path`, or by default the run's newest; None if there is none.
 
@@ -220,12 +220,14 @@ def find_checkpoint(
     return checkpoint
 
 
-def with_checkpoint_scales(directory: Path, prepared: Prepared, path: Path | None) -> Prepared:
+def with_checkpoint_scales(
+    directory: Path, prepared: PreparedRun, path: Path | None
+) -> PreparedRun:
     """Restore the feature scales that devices reported to the run that is being resumed.
 
     The model was trained with these scales, so they stay even if the devices' data has changed.
     """
-    if not open_columns(prepared.experiment.problem):
+    if not columns_without_scales(prepared.experiment.problem):
         return prepared
 
     candidates = [path] if path else list_checkpoints(directory / "checkpoints")

@@ -10,7 +10,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, RoundError, describe_exception
-from comlad.experiment import Prepared, prepare, read_experiment_file, run_warnings
+from comlad.experiment import PreparedRun, prepare, read_experiment_file, run_warnings
 from comlad.files import writing
 from comlad.privacy import SIMULATED
 from comlad.process.allocator import (
@@ -106,7 +106,7 @@ def _server_options(options: Namespace, experiment_name: str) -> ServerOptions:
     )
 
 
-def _log_experiment(prepared: Prepared) -> None:
+def _log_experiment(prepared: PreparedRun) -> None:
     for warning in run_warnings(prepared):
         logger.warning("%s", warning)
     if prepared.experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
@@ -117,7 +117,7 @@ def _log_experiment(prepared: Prepared) -> None:
         logger.log(level, "%s", line)
 
 
-def _configure_memory(prepared: Prepared, spool: Path | None) -> None:
+def _configure_memory(prepared: PreparedRun, spool: Path | None) -> None:
     with writing(spool, "--spool"):
         spool_to(spool)
     keep_freed_memory()

@@ -10,7 +10,7 @@ from comlad.config import read_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
-    Prepared,
+    PreparedRun,
     model_file,
     with_earlier_scales,
     write_experiment,
@@ -54,7 +54,7 @@ def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
     return previous if resume else directory
 
 
-def finished_summary(directory: Path, prepared: Prepared) -> dict[str, Any] | None:
+def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] | None:
     """Return the summary if the directory contains a finished run of exactly this experiment.
 
     Raises:

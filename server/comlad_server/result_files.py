@@ -16,7 +16,7 @@ import numpy as np
 import tomli_w
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, Prepared, write_experiment
+from comlad.experiment import Experiment, PreparedRun, write_experiment
 from comlad.files import replacing, writing
 from comlad.model_files import EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
@@ -138,7 +138,9 @@ class Results(AbstractContextManager["Results"]):
         """Flush rounds.jsonl to the disk."""
         os.fsync(self._rounds.fileno())
 
-    def finish_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
+    def finish_run(
+        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
+    ) -> None:
         """Write the models, and summary.json last: its presence marks the models as complete."""
         self._write_best(prepared, session)
 
@@ -162,12 +164,14 @@ class Results(AbstractContextManager["Results"]):
         if summary:
             _write_json(self.directory / "summary.json", summary)
 
-    def update_run(self, prepared: Prepared, session: Session, summary: Mapping[str, Any]) -> None:
+    def update_run(
+        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
+    ) -> None:
         """After `finish_run`, rewrite the files that reports on the final model can change."""
         self._write_best(prepared, session)
         _write_json(self.directory / "summary.json", summary)
 
-    def _write_best(self, prepared: Prepared, session: Session) -> None:
+    def _write_best(self, prepared: PreparedRun, session: Session) -> None:
         """Write the best model, unless there is none or it has already been written."""
         best = session.best
         if best is None or best.rounds == self._best_rounds:

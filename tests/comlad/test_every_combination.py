@@ -9,7 +9,7 @@ import pytest
 from simulated_rounds import simulate
 
 from comlad.attacks import ATTACKS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad_lab.study import read_study
 
 STUDY_FILE = Path(__file__).parents[2] / "docs/results/robustness/robustness.toml"
@@ -28,7 +28,7 @@ VARIANTS = {tuple(variant.labels.values()): variant for variant in STUDY.variant
 
 
 @pytest.fixture(scope="module")
-def digits() -> Prepared:
+def digits() -> PreparedRun:
     return prepare(read_experiment(next(STUDY.variants()).tables))
 
 
@@ -38,7 +38,7 @@ def digits() -> Prepared:
     "share", [0, *(pytest.param(i, marks=pytest.mark.long) for i in range(1, 6))]
 )
 @pytest.mark.parametrize("rule", STUDY.axes["rule"])
-def test_stays_finite_against_every_attack(digits: Prepared, rule: str, share: int) -> None:
+def test_stays_finite_against_every_attack(digits: PreparedRun, rule: str, share: int) -> None:
     cases = [*product(STUDY.axes["compressor"], STUDY.axes["attack"])]
     first = ([*STUDY.axes["rule"]].index(rule) + share) % 6
     for compressor, attack in cases[first::6]:

@@ -11,7 +11,7 @@ from loopback import loopback_server, run_on_loopback
 from parity import run_simulated
 
 from comlad.audit import Verifier
-from comlad.experiment import Prepared, prepare, read_experiment, run_warnings
+from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
 from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
 from comlad_device.connection import ServerRefusedError
@@ -25,7 +25,7 @@ MLP = {"problem": {"kind": "torch", "model": "mlp", "data": "digits", "split": "
 LISTED = {"audit": {"per_round": 3, "closing": 0, "heterogeneous": [2]}}
 
 
-def experiment(**changes: Any) -> Prepared:
+def experiment(**changes: Any) -> PreparedRun:
     """Device 2 adds noise that is far below the tolerance."""
     deviation = 1e-6 if "problem" in changes else 1e-14
     tables = {

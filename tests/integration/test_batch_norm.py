@@ -12,7 +12,7 @@ from parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad_device._client import Client
 from comlad_device._downloads import FinalModelRequest
@@ -36,7 +36,7 @@ def _images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     np.savez("images.npz", features=features, labels=labels)
 
 
-def prepared(*assignments: str, model: str = "deep_batch_norm") -> Prepared:
+def prepared(*assignments: str, model: str = "deep_batch_norm") -> PreparedRun:
     problem = {"kind": "torch", "model": f"{FILE}:{model}", "device": "cpu"}
     tables = {
         "rounds": ROUNDS,
@@ -62,7 +62,7 @@ def saved_state(directory: str) -> Any:
     return load_file(f"{directory}/model.safetensors")
 
 
-def fedavg_by_hand(run: Prepared) -> Any:
+def fedavg_by_hand(run: PreparedRun) -> Any:
     import torch
 
     state = run.objective.named_arrays(run.initial_model())

@@ -8,7 +8,7 @@ from loopback import loopback_server, run_on_loopback
 from parity import compare_engines, run_simulated
 from samples import small
 
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.method import add_change
 from comlad_device._client import Client
 
@@ -44,7 +44,7 @@ def test_gives_the_same_model_and_bytes(
     assert summary["faults"]["rejected"] == 0
 
 
-def with_updates(rounds: int) -> Prepared:
+def with_updates(rounds: int) -> PreparedRun:
     """Rounds wait for all devices; a model has 8,000 bytes, an update 266."""
     return small(
         rounds=rounds,

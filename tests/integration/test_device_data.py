@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from parity import compare_engines
 from recording import recorded
 
-from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
+from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
 from comlad_lab.cli import main as comlad
 
 pytestmark = pytest.mark.integration
@@ -68,7 +68,7 @@ def tables(**changes: Any) -> dict[str, Any]:
     }
 
 
-def local(files: Path, **changes: Any) -> Prepared:
+def local(files: Path, **changes: Any) -> PreparedRun:
     """The experiment with the data of all devices, as `comlad run --data` prepares it."""
     experiment = read_experiment(tables(**changes), files)
     return with_device_data(prepare(experiment), f"{files}/own-{{device}}.csv")

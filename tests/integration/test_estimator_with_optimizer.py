@@ -9,7 +9,7 @@ from loopback import loopback_server
 from parity import compare_engines, replay, run_simulated
 
 from comlad.config import with_assignments
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 
 pytestmark = pytest.mark.integration
 
@@ -46,7 +46,7 @@ def without_attack(optimizer: dict[str, Any], audits: bool) -> dict[str, Any]:
     return endless | ({"audit": {"per_round": 5}} if audits else {})
 
 
-def prepared(experiment: dict[str, Any]) -> Prepared:
+def prepared(experiment: dict[str, Any]) -> PreparedRun:
     return prepare(read_experiment(experiment))
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from samples import small
 
 from comlad.errors import RoundError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.session import ClosedRound, Session, Simulation
 from comlad_server import _recorder
 
@@ -29,8 +29,8 @@ DIVERGES = small(
 )
 
 
-def evaluated_by(evaluate: Any, prepared: Prepared) -> Prepared:
-    return replace(prepared, evaluated=SimpleNamespace(evaluate=evaluate))
+def evaluated_by(evaluate: Any, prepared: PreparedRun) -> PreparedRun:
+    return replace(prepared, evaluation_objective=SimpleNamespace(evaluate=evaluate))
 
 
 @pytest.mark.parametrize("large", [False, True])
@@ -54,7 +54,7 @@ def test_evaluates_a_large_model_in_a_thread(
 @pytest.mark.sampled
 @pytest.mark.parametrize("prepared", [EVERY_THIRD, DIVERGES], ids=["finishes", "diverges"])
 def test_has_the_same_results_if_rounds_close_during_an_evaluation(
-    prepared: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    prepared: PreparedRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     close_round = Session.close_round
     changed = Condition()

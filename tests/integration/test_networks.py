@@ -17,7 +17,7 @@ from cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
 
 from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.network import Timeline
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
@@ -50,13 +50,13 @@ HEADERS = 14 + 20 + 32
 
 
 class Run(NamedTuple):
-    prepared: Prepared
+    prepared: PreparedRun
     summary: dict[str, Any]
     rounds: list[dict[str, Any]]
     counters: dict[str, dict[str, int]]
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(DENSE, assignments)))
 
 
@@ -72,7 +72,7 @@ def counters(holder: int) -> dict[str, dict[str, int]]:
     return result
 
 
-def in_namespaces(prepared: Prepared, out: Path, per_process: int = 1, **rates: str) -> Run:
+def in_namespaces(prepared: PreparedRun, out: Path, per_process: int = 1, **rates: str) -> Run:
     honest, byzantine = device_processes(prepared.experiment, per_process)
     with emulate(rates, honest + byzantine) as network:
         work = run_processes(prepared, out, per_process, network=network)

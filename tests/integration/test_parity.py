@@ -14,17 +14,17 @@ from cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_ro
 from loopback import loopback_server
 from parity import assert_same_run, compare_engines, run_simulated
 
-from comlad.experiment import Prepared, prepare, read_experiment, read_experiment_file
+from comlad.experiment import PreparedRun, prepare, read_experiment, read_experiment_file
 from comlad_lab.run import RunSettings, run_prepared
 
 pytestmark = pytest.mark.integration
 
 
-def prepared(tables: dict[str, Any]) -> Prepared:
+def prepared(tables: dict[str, Any]) -> PreparedRun:
     return prepare(read_experiment(tables))
 
 
-def run_as_processes(experiment: Prepared, out: Path, per_process: int = 1) -> dict[str, Any]:
+def run_as_processes(experiment: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     return run_prepared(experiment, out, RunSettings("processes", per_process))
 
 

@@ -26,7 +26,7 @@ from viewing import report
 from comlad.datasets import read_device_samples
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, prepare, read_experiment, run_warnings, with_device_data
+from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings, with_device_data
 from comlad.privacy import PRIVATE_ESTIMATORS, epsilon_of
 from comlad.problems import SoftmaxRegression
 from comlad.session import Simulation
@@ -47,7 +47,7 @@ cli.main()
 _SIMULATED = "privacy.mode=simulated"
 
 
-def simulated(directory: Path, *assignments: str) -> Prepared:
+def simulated(directory: Path, *assignments: str) -> PreparedRun:
     experiment = read_experiment(private_tables(_SIMULATED, *assignments))
     return with_device_data(prepare(experiment), write_records(directory, experiment.devices.count))
 

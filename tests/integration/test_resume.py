@@ -28,7 +28,7 @@ from expected_errors import raises
 from loopback import loopback_server
 
 from comlad.config import write_ids
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import process_groups
 from comlad_lab.run import Engine, RunSettings, run_prepared
 from comlad_server.checkpoint_files import checkpoint_path, read_checkpoint
@@ -49,12 +49,12 @@ DEVICE_STATES: dict[str, Any] = BASE | {
 }
 
 
-def prepared(tables: dict[str, Any], rounds: int) -> Prepared:
+def prepared(tables: dict[str, Any], rounds: int) -> PreparedRun:
     return prepare(read_experiment(tables | {"rounds": rounds}))
 
 
 def run(
-    experiment: Prepared, out: Path, engine: Engine = "inprocess", resume: bool = False
+    experiment: PreparedRun, out: Path, engine: Engine = "inprocess", resume: bool = False
 ) -> dict[str, Any]:
     """Run an experiment with a checkpoint every 5 rounds; its summary."""
     return run_prepared(experiment, out, RunSettings(engine, 9, checkpoint_every=5, resume=resume))

@@ -9,7 +9,7 @@ from cluster import PATIENCE_S, read_rounds, wait_until
 from loopback import loopback_server
 from parity import compare_engines, run_simulated
 
-from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
+from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
 from comlad.runs import read_participation
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_device import _client
@@ -25,7 +25,7 @@ UNCAPPED = DEVICES | {"cap": 1.0}
 WEIGHTED = {"weights": "samples"}
 
 
-def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> Prepared:
+def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> PreparedRun:
     """Four devices, each with a file of its own."""
     rng = np.random.default_rng(2)
     for device, size in enumerate(SIZES):
@@ -49,7 +49,7 @@ def claimed(out: Path) -> list[list[int]]:
     return [[of_device[str(device)] for device in range(4)] for of_device in lines]
 
 
-def replayed(experiment: Prepared, out: Path, rounds: int) -> str:
+def replayed(experiment: PreparedRun, out: Path, rounds: int) -> str:
     """The digest of the model of an in-process run with the participation of the run in `out`."""
     with (out / "rounds.jsonl").open() as lines:
         participation = read_participation(lines, 4, rounds)
@@ -127,7 +127,7 @@ def test_a_device_that_states_more_than_its_certified_number_is_named(
 def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def experiment(rounds: int, **keys: Any) -> Prepared:
+    def experiment(rounds: int, **keys: Any) -> PreparedRun:
         devices = DEVICES | {"tolerate": 1} | keys
         rule = {"kind": "trimmed-mean"}
         return prepared(tmp_path, WEIGHTED, rounds=rounds, devices=devices, aggregator=rule)

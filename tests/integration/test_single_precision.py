@@ -14,7 +14,7 @@ from parity import compare_engines
 from samples import close_with, initial_state
 
 from comlad.attacks import ATTACKS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._regression import SoftmaxObjective
 from comlad.rounds import device_messages, plan_round
@@ -47,7 +47,7 @@ def float32_problem(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PROBLEMS.builtin, "float32", Float32Regression)
 
 
-def prepared(**tables: Any) -> Prepared:
+def prepared(**tables: Any) -> PreparedRun:
     small: dict[str, Any] = {
         "rounds": 5,
         "devices": {"count": 6, "byzantine": 2, "deadline_s": PATIENCE_S},

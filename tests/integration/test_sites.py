@@ -14,7 +14,7 @@ from expected_errors import raises
 from loopback import loopback_server, run_on_loopback
 
 import comlad
-from comlad.experiment import HeldOutEvaluator, Prepared, prepare, read_experiment
+from comlad.experiment import HeldOutEvaluator, PreparedRun, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad_device import _downloads, _rpc
 from comlad_device._client import Client
@@ -56,7 +56,7 @@ def tables(data: str, **changes: Any) -> dict[str, Any]:
     }
 
 
-def reporting(data: str, **changes: Any) -> Prepared:
+def reporting(data: str, **changes: Any) -> PreparedRun:
     return with_local_data(prepare(read_experiment(tables(data, **changes))), data, report=True)
 
 

@@ -12,7 +12,7 @@ from own_tables import experiment_on, patients, run_on
 
 from comlad.datasets import Scales
 from comlad.errors import MessageError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.prediction import load_model
 from comlad.wire import ReadyClaims, encode_ready, parse_ready
 from comlad_lab.cli import main as comlad
@@ -31,7 +31,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         table.assign(label=(table.label == "Yes") * 1).to_csv(f"{device}.csv", index=False)
 
 
-def on_server(problem: dict[str, Any] = PROBLEM, **changes: Any) -> Prepared:
+def on_server(problem: dict[str, Any] = PROBLEM, **changes: Any) -> PreparedRun:
     """The experiment as a server has it, which has read no file of a device."""
     tables = experiment_on(problem, **{"devices": DEVICES, **changes})
     return replace(prepare(read_experiment(tables, Path.cwd())), device_source="{device}.csv")

@@ -19,7 +19,7 @@ from simulated_rounds import simulate
 from stranger import Stranger, request
 
 from comlad.config import with_assignments
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import device_messages
 from comlad.runs import RoundRecord, RunReader, model_sha256
 from comlad_device import _client, _pending_reply
@@ -46,7 +46,7 @@ Q = 20
 QUADRATIC = f'problem={{kind="quadratic", dimension={Q}}}', "step.learning_rate=1e-3"
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
 
 

@@ -9,7 +9,7 @@ from loopback import run_on_loopback
 from parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.runs import RunReader
 from comlad_lab.replay import replay_run
 from comlad_lab.run import RunSettings, run_prepared
@@ -25,7 +25,7 @@ TABLES: dict[str, Any] = {
 }
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(TABLES, assignments)))
 
 

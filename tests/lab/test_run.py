@@ -22,7 +22,7 @@ def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:
     def evaluate(model: NDArray[np.float64]) -> Mapping[str, float]:
         return {"loss": next(evaluations)}  # fails after the third round
 
-    prepared = replace(small("rounds=5"), evaluated=SimpleNamespace(evaluate=evaluate))
+    prepared = replace(small("rounds=5"), evaluation_objective=SimpleNamespace(evaluate=evaluate))
     with Results(tmp_path, prepared.experiment) as results, pytest.raises(StopIteration):
         run_inprocess(prepared, results, RunSettings())
 

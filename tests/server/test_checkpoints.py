@@ -11,7 +11,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng, small
 
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.problems import Data
 from comlad.session import Session
 from comlad_lab.run import RunSettings, run_inprocess
@@ -21,14 +21,14 @@ from comlad_server.result_files import Results
 PREPARED = small("rounds=100")
 
 
-def session_after(rounds: int, prepared: Prepared = PREPARED) -> Session:
+def session_after(rounds: int, prepared: PreparedRun = PREPARED) -> Session:
     session = Session(prepared)
     for _ in range(rounds):
         session.record(session.close_round(session.open_round()))
     return session
 
 
-def save(out: Path, *rounds: int, prepared: Prepared = PREPARED) -> list[Path]:
+def save(out: Path, *rounds: int, prepared: PreparedRun = PREPARED) -> list[Path]:
     """The checkpoints of one run after so many rounds."""
     out.mkdir(exist_ok=True)
     checkpoints = Checkpoints(out, prepared, 1)
@@ -38,13 +38,13 @@ def save(out: Path, *rounds: int, prepared: Prepared = PREPARED) -> list[Path]:
     ]
 
 
-def find(out: Path, path: Path | None = None, prepared: Prepared = PREPARED) -> Checkpoint:
+def find(out: Path, path: Path | None = None, prepared: PreparedRun = PREPARED) -> Checkpoint:
     found = find_checkpoint(out, prepared, path)
     assert found is not None
     return found
 
 
-def error_of(out: Path, path: Path | None = None, prepared: Prepared = PREPARED) -> str:
+def error_of(out: Path, path: Path | None = None, prepared: PreparedRun = PREPARED) -> str:
     with raises("unreadable" if prepared is PREPARED else "mismatch") as caught:
         find(out, path, prepared)
     message = str(caught.value)

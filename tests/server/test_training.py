@@ -14,7 +14,7 @@ from run_events import Event
 from samples import payloads_for, small
 from simulated_rounds import simulate
 
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.runs import RoundRecord
 from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
@@ -44,7 +44,7 @@ class Run:
         self,
         results: Results,
         prompt: Collection[int],
-        prepared: Prepared = PREPARED,
+        prepared: PreparedRun = PREPARED,
         checkpoints: Checkpoints | None = None,
     ) -> None:
         self.records: list[RoundRecord] = []

@@ -20,7 +20,7 @@ import numpy as np
 
 from comlad.attacks import ATTACKS
 from comlad.errors import RoundError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates
 from comlad.runs import check_steps
 from comlad_device._client import Client
@@ -110,7 +110,9 @@ class Program:
 class Server(Program):
     """`comlad-server --resume`."""
 
-    def __init__(self, prepared: Prepared, directory: Path, oracles: Oracles, trace: Trace) -> None:
+    def __init__(
+        self, prepared: PreparedRun, directory: Path, oracles: Oracles, trace: Trace
+    ) -> None:
         super().__init__("server", directory, oracles, trace)
         self.listener = Listener(self.process)
         self._prepared = prepared

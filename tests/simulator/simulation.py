@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad import save_initial
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from simulator.bugs import BUGS
 from simulator.faults import World, inject_faults
 from simulator.machine import StuckError, is_alive, virtual_machine
@@ -104,7 +104,7 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
     return oracles.verdict.result()
 
 
-def _prepare(scenario: Scenario, disks: Path) -> Prepared:
+def _prepare(scenario: Scenario, disks: Path) -> PreparedRun:
     tables = dict(scenario.tables)
     if scenario.uses_scripts:
         initial = disks / tables["problem"]["initial"]

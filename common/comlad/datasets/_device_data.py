@@ -8,7 +8,7 @@ provides the default columns and classes.
 All devices must standardize a feature in the same way, and the server's samples may not be
 representative. Before the first round, each device therefore reports a mean and a standard
 deviation for every *open* column: a feature or regression target that needs standardizing and
-whose scale the experiment does not set. `disclosed_scales` computes this report.
+whose scale the experiment does not set. `scales_to_report` computes this report.
 """
 
 from collections.abc import Mapping, Sequence
@@ -243,7 +243,7 @@ def evaluation_data(problem: SampleData, encoding: Encoding, test: Arrays, subse
     return Data(train, test, encoding=encoding)
 
 
-def open_columns(problem: object) -> tuple[str, ...]:
+def columns_without_scales(problem: object) -> tuple[str, ...]:
     """Name the columns that must be standardized, but whose scales are not known yet.
 
     If the label is one of them, it comes last. Only federated data can have such columns.
@@ -259,7 +259,7 @@ def open_columns(problem: object) -> tuple[str, ...]:
     return names
 
 
-def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
+def scales_to_report(problem: SampleData, samples: Samples) -> Scales | None:
     """Compute the scales that a device reports for the open columns of its arranged samples.
 
     To disclose less, the mean and the standard deviation are both rounded to multiples of a step.
@@ -269,7 +269,7 @@ def disclosed_scales(problem: SampleData, samples: Samples) -> Scales | None:
     Returns:
         The scales, or None if no column is open or if the device has fewer than 5 samples.
     """
-    if len(samples.labels) < _MIN_SAMPLES or not open_columns(problem):
+    if len(samples.labels) < _MIN_SAMPLES or not columns_without_scales(problem):
         return None
 
     means, deviations = _open_scales(problem, samples)
@@ -289,14 +289,14 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
 
     Args:
         problem: A problem with open columns.
-        reports: Maps each device id to its `disclosed_scales`. With 2f or fewer reports, the test
+        reports: Maps each device id to its `scales_to_report`. With 2f or fewer reports, the test
             set provides the scales instead. Without a test set, the columns then stay unscaled.
         f: The number of Byzantine devices to tolerate.
 
     Returns:
         A copy of the problem that has the scales, and warnings for the user.
     """
-    names = open_columns(problem)
+    names = columns_without_scales(problem)
     _, test, _ = read_test_samples(problem)
     if len(reports) <= 2 * f:
         reason = (
@@ -355,7 +355,7 @@ def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tupl
         problem, warnings = with_test_scales(problem, test)
         return problem, [f"{reason}; standardizing with the test set instead", *warnings]
 
-    count = len(open_columns(problem))
+    count = len(columns_without_scales(problem))
     identity = Scales(means=np.zeros(count), deviations=np.ones(count))
     return _with_scales(problem, identity), [f"{reason}, so nothing is scaled; {_SET_SCALES_HINT}"]
 
@@ -368,7 +368,7 @@ def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
     """
     means, deviations = _open_scales(problem, test)
     warnings = []
-    if constant := names_where(open_columns(problem), deviations == 0):
+    if constant := names_where(columns_without_scales(problem), deviations == 0):
         warnings.append(f"{constant}: not scaled (constant in the test set); {_SET_SCALES_HINT}")
 
     scales = Scales(means, np.where(deviations > 0, deviations, 1))

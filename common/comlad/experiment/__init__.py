@@ -8,9 +8,13 @@ from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibili
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import HeldOutEvaluator, secrets_of
-from comlad.experiment._on_devices import with_device_data, with_earlier_scales, with_stated_scales
+from comlad.experiment._on_devices import (
+    with_device_data,
+    with_earlier_scales,
+    with_reported_scales,
+)
 from comlad.experiment._prepare import prepare
-from comlad.experiment._prepared import Prepared
+from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._start import model_file, read_start, read_start_buffers
 from comlad.experiment._toml_tables import (
@@ -35,7 +39,7 @@ __all__ = [
     "Experiment",
     "ExternalAttack",
     "HeldOutEvaluator",
-    "Prepared",
+    "PreparedRun",
     "Setup",
     "changed_tables",
     "check_compatibility",
@@ -59,6 +63,6 @@ __all__ = [
     "with_device_data",
     "with_earlier_scales",
     "with_kept_tolerance",
-    "with_stated_scales",
+    "with_reported_scales",
     "write_experiment",
 ]

@@ -12,40 +12,40 @@ from comlad.problems import Arrays, Data, Objective
 from comlad.rounds import HookState, RoundHook, ServerState
 from comlad.runs import Totals
 
-Saved = Mapping[str, HookState]  # by the name of the hook
+HookStates = Mapping[str, HookState]  # by the name of the hook
 Hooks = Iterable[RoundHook]
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedRun:
     """An experiment and its data, validated against each other.
 
     Attributes:
         experiment: The settings, including all defaults that depend on the data.
         data: The data of all devices. It has no training samples if devices hold their own.
         objective: The objective over all training data, or over the test data if there is no other.
-        evaluated: The objective over the samples on which the model is evaluated.
+        evaluation_objective: The objective over the samples that evaluate the model.
         device_data: The devices' own samples, if `with_device_data` has loaded them.
         device_source: The path pattern from which `device_data` was read.
-        reporting: Maps the id of each device that reports metrics to its held-out samples.
+        held_out_by_device: The held-out samples of each device that reports metrics, by device ID.
     """
 
     experiment: Experiment
     data: Data
     objective: Objective
-    evaluated: Objective
+    evaluation_objective: Objective
     device_data: Arrays = field(default_factory=dict)
     device_source: str = ""
-    reporting: Mapping[int, Arrays] = field(default_factory=dict)
+    held_out_by_device: Mapping[int, Arrays] = field(default_factory=dict)
 
-    def with_buffers(self, buffers: Vector | None) -> "Loaded":
+    def with_buffers(self, buffers: Vector | None) -> "LoadedRun":
         """The same run, with objectives that use these buffers; None keeps the initial ones."""
         if buffers is None or not len(buffers):
             return self
         return replace(
             self,
             objective=self.objective.with_buffers(buffers),
-            evaluated=self.evaluated.with_buffers(buffers),
+            evaluation_objective=self.evaluation_objective.with_buffers(buffers),
         )
 
     @property
@@ -66,7 +66,7 @@ class Feature:
     The methods are listed in the order in which a run calls them, and do nothing by default.
     """
 
-    def __init__(self, run: Loaded) -> None:
+    def __init__(self, run: LoadedRun) -> None:
         self.run = run
         self.experiment = run.experiment
 
@@ -98,7 +98,7 @@ class Feature:
         return ()
 
     def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
     ) -> Hooks:
         """Create the feature's round hooks, from their `saved` states if the run is resumed."""
         return ()

@@ -8,25 +8,25 @@ import numpy as np
 
 from comlad.datasets import (
     Scales,
+    columns_without_scales,
     device_arrays,
     device_column_warnings,
-    disclosed_scales,
     hold_out,
     is_on_devices,
-    open_columns,
     read_device_samples,
     scale_warnings,
+    scales_to_report,
     with_common_scales,
 )
 from comlad.errors import ConfigError
 from comlad.experiment._prepare import prepare
-from comlad.experiment._prepared import Prepared
+from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import with_scales_of
 from comlad.problems import Arrays, Problem
 from comlad.rng import device_key
 
 
-def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prepared:
+def with_reported_scales(prepared: PreparedRun, stated: Mapping[int, Scales]) -> PreparedRun:
     """Prepare the experiment again with the feature scales that the devices have reported."""
     experiment = prepared.experiment
     problem = prepared.experiment.problem
@@ -36,20 +36,20 @@ def with_stated_scales(prepared: Prepared, stated: Mapping[int, Scales]) -> Prep
     return _with_warnings(prepare(experiment), warnings)
 
 
-def with_earlier_scales(prepared: Prepared, table: Mapping[str, Any]) -> Prepared:
+def with_earlier_scales(prepared: PreparedRun, table: Mapping[str, Any]) -> PreparedRun:
     """Take any unknown feature scales from an earlier run's [problem] table."""
-    if not open_columns(prepared.experiment.problem):
+    if not columns_without_scales(prepared.experiment.problem):
         return prepared
     problem = with_scales_of(prepared.experiment.problem, table)
     return prepare(replace(prepared.experiment, problem=problem))
 
 
 def with_device_data(
-    prepared: Prepared,
+    prepared: PreparedRun,
     source: str,
     reporting: Collection[int] = (),
     devices: Sequence[int] | None = None,
-) -> Prepared:
+) -> PreparedRun:
     """Load the devices' own samples, so that all devices can run on this machine.
 
     Args:
@@ -69,14 +69,14 @@ def with_device_data(
         raise ConfigError(message, key="--data", code="conflict")
 
     samples = read_device_samples(problem, source, devices or range(count))
-    if open_columns(problem):
+    if columns_without_scales(problem):
         stated = {}
         for device, device_samples in samples.items():
-            scales = disclosed_scales(problem, device_samples)
+            scales = scales_to_report(problem, device_samples)
             if scales:
                 stated[device] = scales
         earlier_warnings = prepared.data.warnings
-        prepared = _with_warnings(with_stated_scales(prepared, stated), earlier_warnings)
+        prepared = _with_warnings(with_reported_scales(prepared, stated), earlier_warnings)
         problem = prepared.experiment.problem
         assert is_on_devices(problem)
     else:
@@ -94,7 +94,11 @@ def with_device_data(
     if len(samples) == count:
         objective.check_batches(prepared.method.local.minibatches.size)
     prepared = replace(
-        prepared, objective=objective, device_data=arrays, device_source=source, reporting=held_out
+        prepared,
+        objective=objective,
+        device_data=arrays,
+        device_source=source,
+        held_out_by_device=held_out,
     )
     prepared.check_features()
     return prepared
@@ -118,6 +122,6 @@ def _without_empty_subsets(arrays: Arrays) -> Arrays:
     return filled
 
 
-def _with_warnings(prepared: Prepared, warnings: Sequence[str]) -> Prepared:
+def _with_warnings(prepared: PreparedRun, warnings: Sequence[str]) -> PreparedRun:
     data = prepared.data
     return replace(prepared, data=replace(data, warnings=(*data.warnings, *warnings)))

@@ -34,7 +34,7 @@ from comlad.estimators import (
 )
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.device_data import load_data
-from comlad.experiment._prepared import Prepared
+from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
 from comlad.problems import Data, FiniteSumObjective, Objective, Pretrained, Problem
@@ -43,7 +43,7 @@ from comlad.runs import SITE_PREFIX, Evaluation
 from comlad.steps import DependsOnRounds
 
 
-def prepare(experiment: Experiment) -> Prepared:
+def prepare(experiment: Experiment) -> PreparedRun:
     """Load the data of an experiment, and fill in the defaults that depend on it.
 
     Raises:
@@ -65,7 +65,7 @@ def prepare(experiment: Experiment) -> Prepared:
     resolved = _resolved_components(experiment, objective)
     evaluation, evaluated = _resolved_evaluation(experiment, problem, server_data, objective)
     experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
-    for feature in Prepared(experiment, data, objective, evaluated).features:
+    for feature in PreparedRun(experiment, data, objective, evaluated).features:
         experiment = replace(experiment, **feature.resolved())
 
     if len(objective.initial_buffers()):
@@ -75,7 +75,7 @@ def prepare(experiment: Experiment) -> Prepared:
         # Only validate the model here. It may be large, so it is read again when needed.
         read_start(experiment.start_from, objective.dimension)
 
-    prepared = Prepared(experiment, data, objective, evaluated)
+    prepared = PreparedRun(experiment, data, objective, evaluated)
     prepared.check_features()
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     _check_monitored_metric(prepared, buffers)
@@ -127,7 +127,7 @@ def _resolved_evaluation(
     return evaluation, evaluated
 
 
-def _check_monitored_metric(prepared: Prepared, buffers: Vector) -> None:
+def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:
     """Raise ConfigError if the metric that selects the best model does not exist."""
     name = prepared.evaluation.monitored
     if not name or name.startswith(SITE_PREFIX):  # site metrics are unknown until devices report

@@ -1,4 +1,4 @@
-"""`Prepared`: the stages, initial model, evaluation and data of a run."""
+"""`PreparedRun`: the stages, initial model, evaluation and data of a run."""
 
 from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
@@ -17,7 +17,7 @@ from comlad.experiment._features import features_of
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import can_evaluate, secrets_of
 from comlad.experiment._features.weights import sample_counts
-from comlad.experiment._loaded import Feature, Loaded, Saved
+from comlad.experiment._loaded import Feature, HookStates, LoadedRun
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.experiment._toml_tables import describe_filled_in
@@ -37,7 +37,7 @@ from comlad.rounds import DeviceGroup, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
 
-class Prepared(Loaded):
+class PreparedRun(LoadedRun):
     """A loaded experiment that is ready to run; `comlad.session.Job` documents most methods."""
 
     @property  # not cached: a reference cycle would keep the data in memory
@@ -122,7 +122,9 @@ class Prepared(Loaded):
         policy = TallyPolicy(experiment.devices, self.method.aggregator, weigh)
         return Coordinator(policy, experiment.seed, samples, was_absent)
 
-    def hooks(self, coordinator: Coordinator, start: ServerState, saved: Saved) -> list[RoundHook]:
+    def hooks(
+        self, coordinator: Coordinator, start: ServerState, saved: HookStates
+    ) -> list[RoundHook]:
         hooks: list[RoundHook] = []
         for feature in self.features:
             hooks.extend(feature.hooks(self.method, coordinator, start, saved))
@@ -150,10 +152,10 @@ class Prepared(Loaded):
         if not can_evaluate(self.experiment.problem):
             return {}
         run = self.with_buffers(buffers)
-        metrics = dict(run.evaluated.evaluate(model))
+        metrics = dict(run.evaluation_objective.evaluate(model))
         trigger = run.experiment.trigger
         if trigger is not None:
-            metrics["attack_success_rate"] = trigger.success_rate(run.evaluated, model)
+            metrics["attack_success_rate"] = trigger.success_rate(run.evaluation_objective, model)
         if self.evaluation.gradients:
             metrics.update(_gradient_metrics(run, model, estimates))
         return {name: finite(float(value)) for name, value in metrics.items()}
@@ -275,7 +277,9 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     )
 
 
-def _gradient_metrics(run: Loaded, model: Vector, estimates: Estimates | None) -> dict[str, float]:
+def _gradient_metrics(
+    run: LoadedRun, model: Vector, estimates: Estimates | None
+) -> dict[str, float]:
     """The norm of the mean gradient, and the mean squared error of the server's estimates.
 
     If each device keeps one subset and the attackers are fixed, only honest devices' data counts.

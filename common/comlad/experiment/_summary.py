@@ -10,7 +10,7 @@ from comlad.config import write_ids
 from comlad.coordinator import Devices
 from comlad.errors import listed
 from comlad.estimators import Vector
-from comlad.experiment._loaded import Loaded
+from comlad.experiment._loaded import LoadedRun
 from comlad.experiment._toml_tables import write_experiment
 from comlad.method import Method
 from comlad.problems import PredictingObjective, Pretrained, recalls
@@ -32,7 +32,7 @@ _MAX_ATTACK_SUCCESS_RATE = 0.5
 
 
 def summarize(
-    run: Loaded, method: Method, state: ServerState, initial: Metrics, totals: Totals
+    run: LoadedRun, method: Method, state: ServerState, initial: Metrics, totals: Totals
 ) -> dict[str, Any]:
     """The keys of summary.json that depend on neither the engine nor an optional feature.
 
@@ -67,7 +67,7 @@ def summarize(
 
 
 def _model_summary(
-    run: Loaded, state: ServerState, initial: Metrics, totals: Totals
+    run: LoadedRun, state: ServerState, initial: Metrics, totals: Totals
 ) -> dict[str, Any]:
     """The keys about the metrics of the first and the last model."""
     result = metrics_to_json(totals.metrics)
@@ -112,7 +112,7 @@ def _state_size(method: Method) -> dict[str, Any]:
     }
 
 
-def _diagnose(run: Loaded, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
+def _diagnose(run: LoadedRun, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
     """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
     final = totals.metrics
     start = initial.get("loss")
@@ -160,10 +160,10 @@ def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
     return ""
 
 
-def _recall(run: Loaded, model: Vector) -> dict[str, float]:
+def _recall(run: LoadedRun, model: Vector) -> dict[str, float]:
     """The recall of each class on the held-out samples."""
     encoding = run.data.encoding
-    objective = run.evaluated
+    objective = run.evaluation_objective
     if encoding is None or not encoding.classes or not isinstance(objective, PredictingObjective):
         return {}
     with np.errstate(over="ignore", invalid="ignore"):
@@ -172,7 +172,7 @@ def _recall(run: Loaded, model: Vector) -> dict[str, float]:
     return {} if outputs is None else recalls(outputs, labels, encoding.classes)
 
 
-def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
+def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
     """Warn about classes that the model misses, or that the held-out samples do not cover."""
     encoding = run.data.encoding
     assert encoding is not None  # otherwise there is no recall
@@ -200,7 +200,7 @@ def _recall_warnings(run: Loaded, recall: Mapping[str, float], final: Metrics) -
         yield f"class {untested} has no held-out samples, so the metrics do not cover it"
 
 
-def _remedies(run: Loaded) -> str:
+def _remedies(run: LoadedRun) -> str:
     """Suggest changes for a run whose loss has risen."""
     experiment = run.experiment
     data = run.data

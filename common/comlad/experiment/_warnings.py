@@ -11,7 +11,7 @@ from comlad.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
 from comlad.experiment._features.local_training import COORDINATE_WISE
-from comlad.experiment._prepared import Prepared
+from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import encoding_warnings, start_warnings
 from comlad.rng import RandomStream, run_generator
 
@@ -24,7 +24,7 @@ _TEST_WIDTH = 500
 _MIN_SURVIVING_SHARE = 0.1
 
 
-def run_warnings(prepared: Prepared) -> list[str]:
+def run_warnings(prepared: PreparedRun) -> list[str]:
     """All warnings that a program prints before a run."""
     warnings = experiment_warnings(prepared.experiment)
     warnings.extend(prepared.data.warnings)
@@ -139,7 +139,7 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
             yield f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"
 
 
-def _sparsity_warnings(prepared: Prepared) -> Iterator[str]:
+def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
     """Warn if a coordinate-wise aggregator would discard most randomly sparsified values.
 
     The aggregator is tested on identical gradients with an independent mask per device.

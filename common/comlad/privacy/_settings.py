@@ -14,7 +14,7 @@ from typing import Any, Literal, cast
 import numpy as np
 
 from comlad.config import replaces_only, require
-from comlad.datasets import is_on_devices, open_columns
+from comlad.datasets import columns_without_scales, is_on_devices
 from comlad.errors import ConfigError
 from comlad.privacy._mechanism import MAX_EPSILON, MIN_DELTA, SimulatedMechanism, epsilon_of, mu_of
 from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
@@ -133,7 +133,7 @@ class Privacy:
         """Raise ConfigError if a device would leak statistics of its records during setup."""
         if not is_on_devices(problem):
             return
-        if open_columns(problem):
+        if columns_without_scales(problem):
             message = (
                 "[privacy] cannot be combined with standardizing by the devices' statistics, which "
                 'have no noise; set [problem] standardize = "test" or false, or give means and '

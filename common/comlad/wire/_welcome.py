@@ -12,10 +12,16 @@ from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, exact_stages
 from comlad.config import Registry, load_announced_references, read_fields, without_directories
-from comlad.datasets import SCALE_KEYS, Encoding, described_encoding, is_on_devices, open_columns
+from comlad.datasets import (
+    SCALE_KEYS,
+    Encoding,
+    columns_without_scales,
+    described_encoding,
+    is_on_devices,
+)
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import Prepared, Setup, check_compatibility
+from comlad.experiment import PreparedRun, Setup, check_compatibility
 from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
 from comlad.problems import (
@@ -185,7 +191,7 @@ class Welcome:
 
 
 def encode_welcome(
-    prepared: Prepared,
+    prepared: PreparedRun,
     devices: Sequence[int],
     dataset: DatasetDigest,
     token: bytes = b"",
@@ -209,7 +215,7 @@ def encode_welcome(
     return pb.TrainResponse(welcome=welcome).SerializeToString()
 
 
-def shared_welcome(prepared: Prepared) -> pb.Welcome:
+def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
     """The fields of Welcome that are the same for all processes."""
     experiment = prepared.experiment
     stages = exact_stages(experiment.compressor, prepared.method.width)
@@ -331,7 +337,7 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
     new = PROBLEMS.write(problem)
     added = {key: new[key] for key in SCALE_KEYS if key in new and key not in old}
     expected = old | added
-    if new != expected or open_columns(problem):
+    if new != expected or columns_without_scales(problem):
         message = "scaled_problem must equal Welcome.problem plus the missing statistics"
         raise MessageError(message, key="scaled_problem", code="mismatch")
     return replace(welcome, problem=problem)

@@ -13,7 +13,7 @@ from comlad.config import (
     require,
 )
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, Prepared, read_experiment
+from comlad.experiment import Experiment, PreparedRun, read_experiment
 from comlad_lab.study._run_result import RunResult
 
 _FEDBUFF_MOVED = (
@@ -35,7 +35,7 @@ class Simulator(Protocol):
     def warnings(self) -> list[str]:
         """The warnings to log before the study starts."""
 
-    def __call__(self, prepared: Prepared) -> RunResult:
+    def __call__(self, prepared: PreparedRun) -> RunResult:
         """Train, and return the curves and totals. The study adds the library versions."""
 
 

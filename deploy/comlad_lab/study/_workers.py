@@ -23,7 +23,7 @@ from threadpoolctl import threadpool_limits
 from comlad.compression import HasErrorBounds
 from comlad.config import invalid, require_packages
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
-from comlad.experiment import Prepared, experiment_warnings, prepare, run_warnings
+from comlad.experiment import PreparedRun, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.threads import usable_cores
 from comlad.process.watchdog import watchdog
@@ -60,7 +60,7 @@ class RunJob:
     out: Path | None = None
     report: bool = False
 
-    def prepare(self) -> Prepared:
+    def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""
         experiment, _ = read_variant(self.tables, self.directory, self.engine)
         prepared = prepare(experiment)
@@ -114,7 +114,7 @@ def _compute(job: RunJob) -> RunResult:
     return replace(result, bits=_payload_bits(prepared, result), warnings=new_warnings)
 
 
-def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
+def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]:
     """Return the payload bits sent per round, device and parameter, and their lower bound.
 
     Both are divided by the number of model parameters, even if the coding makes the vectors longer.
@@ -132,7 +132,7 @@ def _payload_bits(prepared: Prepared, result: RunResult) -> tuple[float, ...]:
     return sent / dimension, bound / dimension
 
 
-def _run_in_process(prepared: Prepared, simulator: Simulator | None) -> RunResult:
+def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunResult:
     # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
     # exception.
     signals = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
@@ -143,7 +143,7 @@ def _run_in_process(prepared: Prepared, simulator: Simulator | None) -> RunResul
         return replace(simulator(prepared), versions={**versions(), "numpy": np.__version__})
 
 
-def _simulate(prepared: Prepared) -> RunResult:
+def _simulate(prepared: PreparedRun) -> RunResult:
     simulation = Simulation(prepared)
     session = simulation.session
     evaluations = Evaluations()
@@ -159,7 +159,7 @@ def _simulate(prepared: Prepared) -> RunResult:
     return evaluations.result(session.summary("inprocess", 0.0, versions()))
 
 
-def _run_networked(prepared: Prepared, job: RunJob) -> RunResult:
+def _run_networked(prepared: PreparedRun, job: RunJob) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
         # Overwriting is safe: a job runs only if it has no stored result.

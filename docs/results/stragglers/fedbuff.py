@@ -20,7 +20,7 @@ from comlad.config import PositiveInt, Validated
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS, Vector
-from comlad.experiment import Experiment, Prepared
+from comlad.experiment import Experiment, PreparedRun
 from comlad.method import Skipped
 from comlad.network import Delivery, Timeline
 from comlad.rng import RandomStream, run_generator
@@ -80,7 +80,7 @@ class FedBuff(Validated):
         return [_WARNING]
 
     @np.errstate(over="ignore", invalid="ignore")
-    def __call__(self, prepared: Prepared) -> RunResult:
+    def __call__(self, prepared: PreparedRun) -> RunResult:
         """Train with FedBuff. The run fails if it diverges, or if all devices stop replying."""
         if len(prepared.method.initial_buffers):
             raise ConfigError("FedBuff does not support BatchNorm; use GroupNorm", code="conflict")
@@ -127,7 +127,7 @@ class FedBuff(Validated):
         )
 
     def _step(
-        self, prepared: Prepared, state: ServerState, updates: list[tuple[int, Vector]]
+        self, prepared: PreparedRun, state: ServerState, updates: list[tuple[int, Vector]]
     ) -> ServerState | None:
         """Aggregate a full buffer and update the model; None if the optimizer skips the step."""
         experiment = prepared.experiment
@@ -186,7 +186,7 @@ def _unsupported_settings(experiment: Experiment) -> dict[str, bool]:
 class _AsynchronousDevices:
     """The devices of a run, each of which is sent a new model as soon as it has replied."""
 
-    def __init__(self, prepared: Prepared) -> None:
+    def __init__(self, prepared: PreparedRun) -> None:
         assert prepared.fleet is not None
         self._method = prepared.method
         self._fleet = prepared.fleet

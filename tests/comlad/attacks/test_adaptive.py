@@ -17,7 +17,7 @@ from comlad.attacks._optimal import aggregator_effect
 from comlad.attacks._poisoning import ModelReplacement
 from comlad.attacks._reversed import NormHiding
 from comlad.config import read_fields
-from comlad.experiment import Prepared, read_experiment, write_experiment
+from comlad.experiment import PreparedRun, read_experiment, write_experiment
 from comlad.rounds import device_messages
 from comlad.session import Simulation
 
@@ -25,7 +25,7 @@ RAND_K = {"kind": "random-sparsification", "keep": 0.3}
 KEY = bytes(16)
 
 
-def digits(attack: dict[str, Any] | None, **changes: Any) -> Prepared:
+def digits(attack: dict[str, Any] | None, **changes: Any) -> PreparedRun:
     """Ten devices with one class per subset, of which device 0 is Byzantine."""
     tables = {
         "devices": {"count": 10, "byzantine": [0] if attack else 0, "tolerate": 1},
@@ -39,14 +39,14 @@ def digits(attack: dict[str, Any] | None, **changes: Any) -> Prepared:
     return small(**tables | changes)
 
 
-def final_model(prepared: Prepared) -> bytes:
+def final_model(prepared: PreparedRun) -> bytes:
     simulation = Simulation(prepared)
     for _ in range(prepared.experiment.rounds):
         simulation.run_round()
     return simulation.session.state.model.tobytes()
 
 
-def first_payloads(prepared: Prepared) -> list[Any]:
+def first_payloads(prepared: PreparedRun) -> list[Any]:
     assignment = first_plan(prepared).assignment_for(range(10))
     return device_messages(prepared.device_group(), assignment, {})[0]
 

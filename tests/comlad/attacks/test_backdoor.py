@@ -13,14 +13,14 @@ from parity import compare_engines, run_simulated
 from samples import first_plan, payloads_for
 
 from comlad.datasets import Encoding, Scales
-from comlad.experiment import Prepared, prepare, read_experiment, with_device_data
+from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
 from comlad.problems import Data, Trigger
 
 KINDS = ["backdoor", "model-replacement", "distributed-backdoor", "bounded-backdoor"]
 CORNER = [0, 1, 8, 9]
 
 
-def prepared(attack: dict[str, Any] | None, **tables: Any) -> Prepared:
+def prepared(attack: dict[str, Any] | None, **tables: Any) -> PreparedRun:
     experiment = {
         "rounds": 3,
         "devices": {"count": 6, "byzantine": [1, 4] if attack else 0, "deadline_s": PATIENCE_S},
@@ -30,12 +30,12 @@ def prepared(attack: dict[str, Any] | None, **tables: Any) -> Prepared:
     return prepare(read_experiment(experiment | ({"attack": attack} if attack else {}) | tables))
 
 
-def sent(run: Prepared) -> Any:
+def sent(run: PreparedRun) -> Any:
     """The vectors of all devices in the first round."""
     return np.array([each.values for each in payloads_for(run, first_plan(run))])
 
 
-def gradient(run: Prepared, subset: int, pixels: list[int]) -> Any:
+def gradient(run: PreparedRun, subset: int, pixels: list[int]) -> Any:
     """The first gradient of a subset; with `pixels`, every second image is marked as a 0."""
     train: Any = {name: array.copy() for name, array in run.data.train.items()}
     rows = train["sizes"][:subset].sum() + np.arange(0, train["sizes"][subset], 2)

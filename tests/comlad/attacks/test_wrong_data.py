@@ -11,7 +11,7 @@ from samples import custom_group, dense, first_plan, fresh_rng, initial_state, s
 from comlad.attacks._adaptive import PartialCorruption, WrongTask
 from comlad.attacks._poisoning import LabelFlip
 from comlad.compression import Payload
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.problems import Data, Objective, SoftmaxRegression
 from comlad.rounds import (
     DeviceStates,
@@ -57,13 +57,13 @@ class TestPartialCorruption:
 BYZANTINE = 3
 
 
-def prepared_with(*assignments: str, **changes: Any) -> Prepared:
+def prepared_with(*assignments: str, **changes: Any) -> PreparedRun:
     """Five devices, of which one flips the labels."""
     uncompressed = {"attack": {"kind": "label-flip"}, "compressor": {"kind": "identity"}}
     return small(f"devices.byzantine=[{BYZANTINE}]", *assignments, **uncompressed | changes)
 
 
-def flipped(prepared: Prepared) -> Objective:
+def flipped(prepared: PreparedRun) -> Objective:
     """The objective with targets of the opposite sign, made from the data."""
     train = prepared.data.train
     targets = -train["targets"].astype(np.float64)

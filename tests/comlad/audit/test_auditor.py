@@ -13,14 +13,14 @@ from comlad.audit import Auditor
 from comlad.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, read_experiment, run_warnings, write_experiment
+from comlad.experiment import PreparedRun, read_experiment, run_warnings, write_experiment
 from comlad.runs import Finding, Participation, RoundRecord
 from comlad.session import Simulation
 
 FIXED = {"tasks": "fixed"}
 
 
-def audited(*assignments: str, **changes: Any) -> Prepared:
+def audited(*assignments: str, **changes: Any) -> PreparedRun:
     devices = {"count": 5, "byzantine": [1, 3]}
     arc = {"before": [{"kind": "arc"}]}
     own = {"rounds": 6, "devices": devices, "aggregator": arc, "audit": {"closing": 2}}

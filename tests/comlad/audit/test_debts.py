@@ -8,7 +8,7 @@ from samples import small
 from withholding import withhold
 
 from comlad.audit import Auditor
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.runs import RoundRecord, describe_audits
 from comlad.session import Simulation
 
@@ -17,7 +17,7 @@ HONEST = "devices.byzantine=0", "devices.tolerate=1"
 ATTACKED = ("devices.byzantine=[0]",)
 
 
-def audited(*assignments: str) -> Prepared:
+def audited(*assignments: str) -> PreparedRun:
     """Five devices with a momentum, which are all audited in every round."""
     tables: dict[str, Any] = {
         "rounds": ROUNDS,

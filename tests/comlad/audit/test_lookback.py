@@ -13,7 +13,7 @@ from samples import fresh_rng, small, with_estimator
 from withholding import withhold
 
 from comlad.estimators import LAST_MODEL
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import DeviceState, device_messages
 from comlad.runs import Participation
 from comlad.session import Simulation
@@ -22,7 +22,7 @@ from comlad_lab.verify import verify
 PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 
 
-def unaudited(kind: str, *assignments: str) -> Prepared:
+def unaudited(kind: str, *assignments: str) -> PreparedRun:
     """Five honest devices, whose replies are never drawn for an audit."""
     audit = {"per_round": 1e-9, "closing": 0}
     own = {"rounds": 8, "aggregator": {"before": [{"kind": "arc"}]}, "attack": None, "audit": audit}

@@ -15,7 +15,7 @@ from comlad.audit import Auditor
 from comlad.audit._rollback import History
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.runs import Participation, RollbackRecord, RoundRecord, SiteReport, describe_audits
 from comlad.session import Simulation
 
@@ -33,7 +33,7 @@ METHODS = {
 }
 
 
-def experiment(rounds: Sequence[int], *assignments: str) -> Prepared:
+def experiment(rounds: Sequence[int], *assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(marked(*rounds), assignments)))
 
 

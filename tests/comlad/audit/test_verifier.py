@@ -17,7 +17,7 @@ from samples import fresh_rng, small
 from comlad.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
 from comlad.audit._commitments import state_digest
 from comlad.errors import MessageError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.session import Session, Simulation
 
 PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
@@ -27,14 +27,14 @@ on_x86 = pytest.mark.skipif(
 )
 
 
-def honest(**changes: Any) -> Prepared:
+def honest(**changes: Any) -> PreparedRun:
     tables = {"devices": {"count": 3}, "audit": {"per_round": 3}}
     return small(
         **dict.fromkeys(("attack", "coding", "compressor", "aggregator")) | tables | changes
     )
 
 
-def replies(prepared: Prepared, rounds: int) -> Iterator[Case]:
+def replies(prepared: PreparedRun, rounds: int) -> Iterator[Case]:
     """The audited reply of device 0 in each round."""
     simulation = Simulation(prepared)
     auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
@@ -43,7 +43,7 @@ def replies(prepared: Prepared, rounds: int) -> Iterator[Case]:
         yield auditor.audit.verdicts[0][0]
 
 
-def second_reply(prepared: Prepared) -> Case:
+def second_reply(prepared: PreparedRun) -> Case:
     _, second = replies(prepared, 2)
     return second
 

@@ -15,13 +15,13 @@ from comlad.datasets import (
     SampleData,
     Samples,
     Scales,
+    columns_without_scales,
     device_arrays,
-    disclosed_scales,
     hold_out,
-    open_columns,
     read_device_samples,
     read_test_samples,
     scale_warnings,
+    scales_to_report,
     with_common_scales,
     with_test_scales,
 )
@@ -272,19 +272,19 @@ def common(f: int, *stated: tuple[float, float]) -> tuple[float, float, str]:
 
 
 def test_a_device_states_rounded_numbers_of_five_samples_or_more() -> None:
-    stated = disclosed_scales(PROBLEM, column(61.3, 70.2, 88.8, 75.1, 66.9))  # 72.46 ± 9.32
+    stated = scales_to_report(PROBLEM, column(61.3, 70.2, 88.8, 75.1, 66.9))  # 72.46 ± 9.32
 
     assert np.array(stated).tolist() == [[72], [9]]
-    assert disclosed_scales(PROBLEM, column(61.3, 70.2, 88.8, 75.1)) is None
+    assert scales_to_report(PROBLEM, column(61.3, 70.2, 88.8, 75.1)) is None
 
 
 def test_only_scales_that_the_experiment_lacks_are_asked_for() -> None:
     regression = RidgeRegression(data="devices", columns=("weight",))
 
-    assert open_columns(regression) == ("weight", "label")
-    assert open_columns(replace(regression, means=(1,), deviations=(1,))) == ("label",)
-    assert open_columns(replace(regression, standardize=False)) == ()
-    assert open_columns(replace(PROBLEM, columns=None, shape=(8, 8))) == ()
+    assert columns_without_scales(regression) == ("weight", "label")
+    assert columns_without_scales(replace(regression, means=(1,), deviations=(1,))) == ("label",)
+    assert columns_without_scales(replace(regression, standardize=False)) == ()
+    assert columns_without_scales(replace(PROBLEM, columns=None, shape=(8, 8))) == ()
 
 
 def test_without_trimming_the_scales_are_those_of_all_samples() -> None:

@@ -14,7 +14,7 @@ from simulated_rounds import simulate
 from comlad.compression import Draws
 from comlad.estimators import ESTIMATORS, LocalGradient
 from comlad.estimators._unbiased import WorkerMomentum
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, RandomStream, device_generator, device_key, run_generator
 
@@ -128,7 +128,7 @@ def draws_of_the_plan(t: int) -> Generator:
     return rng
 
 
-def minibatch(prepared: Prepared, device: int, t: int, batch: int) -> NDArray[np.intp]:
+def minibatch(prepared: PreparedRun, device: int, t: int, batch: int) -> NDArray[np.intp]:
     size = int(cast("FiniteSumObjective", prepared.objective).sizes[device])
     rng = device_generator(device_key(SEED, device), Purpose.SAMPLING, t)
     if batch == 1:
@@ -137,7 +137,7 @@ def minibatch(prepared: Prepared, device: int, t: int, batch: int) -> NDArray[np
 
 
 def gradient(
-    prepared: Prepared, x: NDArray[np.float64], device: int, samples: NDArray[np.intp] | None
+    prepared: PreparedRun, x: NDArray[np.float64], device: int, samples: NDArray[np.intp] | None
 ) -> NDArray[np.float64]:
     subset = np.array([device])
     if samples is None:
@@ -147,7 +147,7 @@ def gradient(
 
 
 def compressed(
-    prepared: Prepared, table: dict[str, Any], device: int, t: int, vector: NDArray[np.float64]
+    prepared: PreparedRun, table: dict[str, Any], device: int, t: int, vector: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     """C(vector) as the server decodes it."""
     result = np.zeros(DIMENSION)

@@ -13,7 +13,7 @@ from simulated_rounds import simulate
 
 from comlad.compression import COMPRESSORS, Draws, Identity, Payload
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare
+from comlad.experiment import PreparedRun, prepare
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Changed(Identity):
         return changed
 
 
-def prepare_with(change: Callable[[Payload], Payload]) -> Prepared:
+def prepare_with(change: Callable[[Payload], Payload]) -> PreparedRun:
     return prepare(replace(small().experiment, compressor=Changed(change=change)))
 
 

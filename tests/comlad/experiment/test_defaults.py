@@ -15,7 +15,7 @@ from comlad.aggregation import aggregate
 from comlad.coding import Cyclic
 from comlad.config import with_assignments
 from comlad.experiment import (
-    Prepared,
+    PreparedRun,
     experiment_warnings,
     prepare,
     read_experiment,
@@ -35,14 +35,14 @@ KRUM: dict[str, Any] = {
 }
 
 
-def krum(*assignments: str) -> Prepared:
+def krum(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(KRUM, assignments)))
 
 
 def accuracy(*assignments: str) -> float:
     prepared = krum(*assignments)
     *_, (state, _) = simulate(prepared)
-    return prepared.evaluated.evaluate(state.model)["accuracy"]
+    return prepared.evaluation_objective.evaluate(state.model)["accuracy"]
 
 
 def test_redraws_tasks_only_with_redundancy() -> None:
@@ -75,7 +75,9 @@ def test_honest_devices_have_the_data_and_loss_of_a_run_without_the_others() -> 
     gradients = attacked.objective.gradients(model, honest)
 
     assert gradients == pytest.approx(alone.objective.gradients(model, np.arange(9)))
-    assert attacked.evaluated.evaluate(model) == alone.evaluated.evaluate(model)
+    assert attacked.evaluation_objective.evaluate(model) == alone.evaluation_objective.evaluate(
+        model
+    )
 
 
 def test_an_attacker_reads_the_same_subsets_as_the_server() -> None:

@@ -5,13 +5,13 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.runs import Evaluation
 
 IMAGES = {"kind": "softmax-regression"}
 
 
-def images(samples: object = None) -> Prepared:
+def images(samples: object = None) -> PreparedRun:
     evaluation = {} if samples is None else {"samples": samples}
     return small(problem=IMAGES, evaluation=evaluation)
 
@@ -20,7 +20,7 @@ def test_has_the_defaults_of_the_problem() -> None:
     prepared = small()
 
     assert prepared.experiment.evaluation == Evaluation(every=1, samples="all", distances=10)
-    assert prepared.evaluated is prepared.objective
+    assert prepared.evaluation_objective is prepared.objective
 
 
 def test_is_due_at_regular_intervals_and_after_the_last_round() -> None:
@@ -50,17 +50,17 @@ def test_draws_the_sample_from_the_seed() -> None:
     same = images(200)
     whole = images()
 
-    assert sampled.evaluated.evaluate(model) == same.evaluated.evaluate(model)
-    expected = dict(whole.evaluated.evaluate(model))
-    assert sampled.evaluated.evaluate(model) != expected
-    assert sampled.evaluated.evaluate(model) == pytest.approx(expected, rel=0.3)
+    assert sampled.evaluation_objective.evaluate(model) == same.evaluation_objective.evaluate(model)
+    expected = dict(whole.evaluation_objective.evaluate(model))
+    assert sampled.evaluation_objective.evaluate(model) != expected
+    assert sampled.evaluation_objective.evaluate(model) == pytest.approx(expected, rel=0.3)
 
 
 @pytest.mark.parametrize("samples", [2000, "all"])
 def test_does_not_copy_the_data_to_use_all_samples(samples: object) -> None:
     prepared = images(samples)
 
-    assert prepared.evaluated is prepared.objective
+    assert prepared.evaluation_objective is prepared.objective
     assert prepared.experiment.evaluation.samples == "all"
 
 

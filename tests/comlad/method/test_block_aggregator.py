@@ -11,14 +11,14 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import Aggregation, Context, Rows
 from comlad.errors import MessageError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import close_round, plan_round
 from comlad.session import Simulation
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 
-def experiment(dimension: int, **tables: Any) -> Prepared:
+def experiment(dimension: int, **tables: Any) -> PreparedRun:
     problem = {"kind": "quadratic", "dimension": dimension}
     return small("rounds=2", **{"problem": problem, "compressor": None, "aggregator": NNM} | tables)
 
@@ -84,7 +84,7 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
 def test_a_run_is_bit_identical_to_one_with_a_matrix(
     tables: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run(prepared: Prepared) -> list[Any]:
+    def run(prepared: PreparedRun) -> list[Any]:
         return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
     monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)

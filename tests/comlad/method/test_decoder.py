@@ -19,16 +19,16 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import Context
 from comlad.compression import Payload
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import Assignment, Outcome, ServerState, byzantine_devices
 
 
-def all_payloads(prepared: Prepared) -> dict[int, Payload]:
+def all_payloads(prepared: PreparedRun) -> dict[int, Payload]:
     return dict(enumerate(payloads_for(prepared, first_plan(prepared))))
 
 
 class TestDecodableCodes:
-    def prepared(self, **coding: object) -> Prepared:
+    def prepared(self, **coding: object) -> PreparedRun:
         """Nine devices, two of them Byzantine, which the code can correct."""
         return uncompressed(
             "devices.count=9",
@@ -39,11 +39,11 @@ class TestDecodableCodes:
         )
 
     def close(
-        self, prepared: Prepared, payloads: dict[int, Payload]
+        self, prepared: PreparedRun, payloads: dict[int, Payload]
     ) -> tuple[ServerState, Outcome]:
         return close_with(prepared, first_plan(prepared), initial_state(prepared), payloads)
 
-    def mean(self, prepared: Prepared) -> NDArray[np.float64]:
+    def mean(self, prepared: PreparedRun) -> NDArray[np.float64]:
         """The mean of all gradients at x_0 = 0."""
         gradients = prepared.objective.gradients(np.zeros(6), np.arange(9))
         mean: NDArray[np.float64] = gradients.mean(axis=0)
@@ -85,7 +85,7 @@ class TestDecodableCodes:
         assert -state.model == pytest.approx(self.mean(prepared), rel=1e-12)
         assert outcome.suspects == ()
 
-    def failing(self, prepared: Prepared) -> dict[int, Payload]:
+    def failing(self, prepared: PreparedRun) -> dict[int, Payload]:
         """Payloads that match no set of Byzantine devices."""
         width = prepared.method.width
         return {device: dense_payload(fresh_rng(device).normal(0, 1, width)) for device in range(9)}

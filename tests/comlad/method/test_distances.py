@@ -18,12 +18,12 @@ from samples import (
 
 from comlad.aggregation import squared_distances_to
 from comlad.compression import Payload
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.method import _sparse
 from comlad.rounds import Outcome, ServerState
 
 
-def close(prepared: Prepared, payloads: dict[int, Payload]) -> Outcome:
+def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> Outcome:
     state = initial_state(prepared)
     return close_with(prepared, first_plan(prepared), state, payloads, measure=True)[1]
 

@@ -16,7 +16,7 @@ from comlad.attacks import ATTACKS
 from comlad.audit import Auditor
 from comlad.audit._commitments import state_digest
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.method._local_steps import TRAINED_ROUNDS, LocalTraining
 from comlad.runs import Participation
 from comlad.session import Simulation
@@ -25,14 +25,14 @@ PRESETS = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": 
 Q = 200
 
 
-def with_preset(coordinates: str, *assignments: str, **changes: Any) -> Prepared:
+def with_preset(coordinates: str, *assignments: str, **changes: Any) -> PreparedRun:
     preset: dict[str, Any] = {"kind": PRESETS[coordinates]}
     if coordinates != "all":
         preset["bits_per_parameter"] = 0.7
     return prepare(read_experiment(exchanging(*assignments, preset=preset, **changes)))
 
 
-def attacked(coordinates: str, kind: str, *assignments: str, **changes: Any) -> Prepared:
+def attacked(coordinates: str, kind: str, *assignments: str, **changes: Any) -> PreparedRun:
     attack = "devices.byzantine=[4]", f"attack.kind={kind}"
     return with_preset(coordinates, *attack, *assignments, **changes)
 
@@ -44,7 +44,9 @@ def decoded(payload: Any) -> Any:
     return vector
 
 
-def messages(prepared: Prepared, participation: Sequence[Participation] | None = None) -> list[Any]:
+def messages(
+    prepared: PreparedRun, participation: Sequence[Participation] | None = None
+) -> list[Any]:
     """The assignment of each round, and the decoded messages of shape (5, Q)."""
     seen = []
 

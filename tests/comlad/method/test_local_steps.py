@@ -9,7 +9,7 @@ from samples import dense, first_plan, initial_state, payloads_for, small
 from simulated_rounds import simulate
 
 from comlad.datasets import Data, select_subsets
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.method import Local
 from comlad.method._local_steps import LocalTraining
 
@@ -24,7 +24,7 @@ UNEVEN: dict[str, Any] = {
 }
 
 
-def fedavg(prepared: Prepared, rounds: int, steps: int, rate: float) -> NDArray[np.float64]:
+def fedavg(prepared: PreparedRun, rounds: int, steps: int, rate: float) -> NDArray[np.float64]:
     """The model of FedAvg with all samples in each step, written out for least squares."""
     data = prepared.data.train
     features = data["features"].astype(float)

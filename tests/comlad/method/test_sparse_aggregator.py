@@ -23,7 +23,7 @@ from simulated_rounds import simulate
 from comlad.aggregation import Aggregation, Context, SparseAggregator
 from comlad.compression import Payload
 from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.method import _sparse
 
 Vector = NDArray[np.float64]
@@ -32,7 +32,7 @@ Q = 150_000
 KEPT = 1500
 
 
-def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> Prepared:
+def sparse_run(kind: str = "trimmed-mean", count: int = 20) -> PreparedRun:
     return small(
         f"devices.count={count}",
         problem={"kind": "quadratic", "dimension": Q},

@@ -15,7 +15,7 @@ from reply_samples import reply_to
 from samples import exchanging, open_inbox, payloads_for, reject
 
 from comlad.config import with_assignments
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.method import Local
 from comlad.runs import RoundRecord, model_sha256
 from comlad.session import Simulation
@@ -41,7 +41,7 @@ CASES = {
 }
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
 
 
@@ -58,7 +58,7 @@ def digest(simulation: Simulation) -> str:
     return model_sha256(simulation.session.state.model)
 
 
-def updates(prepared: Prepared, device: int) -> list[tuple[Any, Any]]:
+def updates(prepared: PreparedRun, device: int) -> list[tuple[Any, Any]]:
     """The model of each round, and one device's dense update."""
     seen = []
 

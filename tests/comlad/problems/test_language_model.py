@@ -263,7 +263,7 @@ def test_all_threads_and_objectives_share_a_base_in_bfloat16() -> None:
     values = run.objective._network.values(run.objective.initial(fresh_rng()))
 
     with run.objective._network.replica(values, training=True) as one:
-        with run.evaluated._network.replica(values, training=True) as two:
+        with run.evaluation_objective._network.replica(values, training=True) as two:
             pairs = list(zip(one.module.parameters(), two.module.parameters(), strict=True))
 
     assert {(a.requires_grad, a is b, a.element_size()) for a, b in pairs} == {

@@ -26,7 +26,7 @@ from comlad.compression import Identity, Payload
 from comlad.errors import AttackError, ConfigError
 from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad.estimators._error_feedback import Ef21, Ef21Sgdm
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import (
     Assignment,
     DeviceGroup,
@@ -303,7 +303,7 @@ CHANGES: dict[str, dict[str, Any]] = {
 
 
 def views_of(
-    prepared: Prepared, attack: Recorder, devices: Sequence[int], *, omniscient: bool = True
+    prepared: PreparedRun, attack: Recorder, devices: Sequence[int], *, omniscient: bool = True
 ) -> dict[tuple[int, int], View]:
     """The views of a process's attackers in four rounds, by round and device.
 
@@ -324,7 +324,7 @@ def views_of(
 
 @pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
 class TestHonestVectors:
-    def prepared(self, changes: dict[str, Any]) -> Prepared:
+    def prepared(self, changes: dict[str, Any]) -> PreparedRun:
         two = {"devices": {"count": 5, "byzantine": [1, 3]}, "compressor": {"kind": "identity"}}
         return small(**two | changes)
 
@@ -397,7 +397,9 @@ class TestReplaces:
 
     SGD: ClassVar[dict[str, Any]] = {"optimizer": {"kind": "sgd", "learning_rate": 1.0}}
 
-    def prepared(self, attack: dict[str, Any], local: dict[str, Any], rate: float = 1) -> Prepared:
+    def prepared(
+        self, attack: dict[str, Any], local: dict[str, Any], rate: float = 1
+    ) -> PreparedRun:
         """Five subsets of equal size, so that plain steps and an optimizer use the same scale."""
         return small(
             "rounds=6",
@@ -461,6 +463,6 @@ class TestReplaces:
         assert model() == model("attack.replaces=message")
 
 
-def final_model(prepared: Prepared) -> NDArray[np.float64]:
+def final_model(prepared: PreparedRun) -> NDArray[np.float64]:
     *_, (state, _) = simulate(prepared)
     return state.model

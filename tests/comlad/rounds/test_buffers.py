@@ -14,7 +14,7 @@ from comlad.attacks import View
 from comlad.compression import Payload
 from comlad.errors import MessageError
 from comlad.estimators import Vector
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.problems._protocol import Indices
 from comlad.problems._regression import SoftmaxObjective
 from comlad.rounds import ServerState
@@ -68,20 +68,22 @@ class ForgedBuffers:
         return replace(view.compress(view.honest), buffers=np.array(self.values, "<f8").tobytes())
 
 
-def plain(*assignments: str) -> Prepared:
+def plain(*assignments: str) -> PreparedRun:
     problem = {"kind": "softmax-regression", "data": "digits"}
     unset = dict.fromkeys(["coding", "estimator", "compressor", "aggregator", "attack"])
     return small(*assignments, problem=problem, devices={"count": 7}, **unset)
 
 
-def buffered(*assignments: str, forged: Sequence[float] | None = None) -> Prepared:
+def buffered(*assignments: str, forged: Sequence[float] | None = None) -> PreparedRun:
     prepared = plain(*assignments)
     objective = copy(prepared.objective)
     experiment = prepared.experiment
     objective.__class__ = RunningMean
     if forged is not None:
         experiment = replace(experiment, attack=ForgedBuffers(forged))
-    return replace(prepared, experiment=experiment, objective=objective, evaluated=objective)
+    return replace(
+        prepared, experiment=experiment, objective=objective, evaluation_objective=objective
+    )
 
 
 def run(simulation: Simulation, rounds: int = 1) -> tuple[ServerState, RoundRecord]:

@@ -24,7 +24,7 @@ from comlad.attacks import View
 from comlad.attacks._reversed import SignFlip
 from comlad.compression import Draws, Identity, Payload
 from comlad.errors import AttackError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
@@ -250,7 +250,7 @@ def test_reject_an_attack_whose_values_differ_from_its_bytes() -> None:
         device_messages(group, first_plan(small()).assignment_for([0]), {})
 
 
-def only(prepared: Prepared, *devices: int) -> DeviceGroup:
+def only(prepared: PreparedRun, *devices: int) -> DeviceGroup:
     """The process of these devices."""
     return prepared.device_group().of_slots(devices)
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.experiment import Prepared, changed_tables
+from comlad.experiment import PreparedRun, changed_tables
 from comlad.rounds import (
     DeviceStates,
     Replies,
@@ -20,7 +20,7 @@ from comlad.session import Simulation
 PLAIN: dict[str, Any] = {"coding": None, "compressor": None, "attack": None}
 
 
-def weighted(sizes: list[int], **changes: Any) -> Prepared:
+def weighted(sizes: list[int], **changes: Any) -> PreparedRun:
     problem = {"kind": "softmax-regression", "split": "iid", "weights": "samples", "sizes": sizes}
     return small(problem=problem, **PLAIN | changes)
 

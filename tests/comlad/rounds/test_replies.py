@@ -24,11 +24,11 @@ from samples import (
 from comlad.compression import COMPRESSORS, Buffer, Payload
 from comlad.coordinator import events
 from comlad.errors import MessageError, Status
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import LastAccepted, Replies, RoundHook, ServerState, plan_round
 
 
-def first_replies(prepared: Prepared) -> Replies:
+def first_replies(prepared: PreparedRun) -> Replies:
     return replies_to(prepared, first_plan(prepared))
 
 

@@ -23,7 +23,7 @@ from simulated_rounds import simulate
 from comlad.aggregation import AGGREGATORS, Aggregation, Context, Mean
 from comlad.compression import Payload
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import (
     Outcome,
     ServerState,
@@ -35,18 +35,18 @@ NEED_NORMS = "geometric-median", "caf", "faba", "maximum-correntropy", "smea"
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 
-def all_payloads(prepared: Prepared) -> dict[int, Payload]:
+def all_payloads(prepared: PreparedRun) -> dict[int, Payload]:
     return dict(enumerate(payloads_for(prepared, first_plan(prepared))))
 
 
-def close(prepared: Prepared, payloads: dict[int, Payload], rejected: int = 0) -> ServerState:
+def close(prepared: PreparedRun, payloads: dict[int, Payload], rejected: int = 0) -> ServerState:
     plan = first_plan(prepared)
     before = initial_state(prepared)
     state, _ = close_with(prepared, plan, before, payloads, rejected)
     return state
 
 
-def skipped(prepared: Prepared, payloads: dict[int, Payload]) -> str | None:
+def skipped(prepared: PreparedRun, payloads: dict[int, Payload]) -> str | None:
     before = ServerState(4, fresh_rng().normal(0, 1, 6))
     state, outcome = close_with(prepared, first_plan(prepared), before, payloads)
     assert state.round == 5
@@ -107,7 +107,7 @@ class RecordingMean:
         return Mean()(vectors, context)
 
 
-def with_aggregator(prepared: Prepared, rule: RecordingMean) -> Prepared:
+def with_aggregator(prepared: PreparedRun, rule: RecordingMean) -> PreparedRun:
     experiment = replace(prepared.experiment, aggregator=Aggregation(rule))
     rule.calls.clear()
     return replace(prepared, experiment=experiment)

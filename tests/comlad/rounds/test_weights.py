@@ -21,7 +21,7 @@ from simulated_rounds import simulate
 from comlad.coordinator import events
 from comlad.errors import ErrorCode
 from comlad.experiment import (
-    Prepared,
+    PreparedRun,
     experiment_warnings,
     prepare,
     read_experiment,
@@ -36,7 +36,7 @@ OWN = {"kind": "softmax-regression", "data": "devices", "shape": [19], "classes"
 WEIGHTS = OWN | {"standardize": False, "weights": "samples"}
 
 
-def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) -> Prepared:
+def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) -> PreparedRun:
     """An experiment without a cap. A value of None in `devices` leaves that key unset."""
     keys = {"count": 5, "tolerate": 0.2, "cap": 1.0} | (devices or {})
     tables = {
@@ -50,7 +50,7 @@ def weighted(rule: Any = "trimmed-mean", devices: Any = None, **changes: Any) ->
 
 
 def close(
-    prepared: Prepared,
+    prepared: PreparedRun,
     values: list[Any],
     samples: tuple[int, ...] = SAMPLES,
     rejected: int = 0,

@@ -11,7 +11,7 @@ import pytest
 from run_events import CLAIMED, round_event
 from samples import small
 
-from comlad.experiment import Prepared, read_experiment
+from comlad.experiment import PreparedRun, read_experiment
 from comlad.rounds import Outcome, ServerState
 from comlad.runs import RoundRecord, measure_replies
 from comlad.session import ClosedRound, Session
@@ -69,7 +69,7 @@ def test_measures_accepted_replies_only() -> None:
     assert measure_replies(5, {0, 1, 2}, {}, {}) == {}
 
 
-def summary_of(prepared: Prepared, *records: RoundRecord) -> dict[str, Any]:
+def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
     session = Session(prepared)
     for each in records:
         session.add(each)

@@ -16,7 +16,7 @@ from feature_pairs import BASE, FEATURES
 from comlad.config import with_assignments
 from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import Prepared, experiment_warnings, prepare, read_experiment
+from comlad.experiment import PreparedRun, experiment_warnings, prepare, read_experiment
 from comlad.process.memory import spool_to, spooled
 from comlad.runs import Participation, RoundRecord, model_sha256, skipped_too_many
 from comlad.session import Simulation
@@ -37,7 +37,7 @@ CASES = {name: FEATURES[name] for name in FEATURES.keys() - REFUSED - {"missing-
 SECONDS = [4.0, 2.0, 50.0, 1.0, 0.1, 1.0, 1.0, 0.9, 0.8]
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
 
 
@@ -49,7 +49,7 @@ def records(simulation: Simulation, rounds: float = inf) -> list[RoundRecord]:
     return [RoundRecord.from_json(json.loads(line)) for line in lines]
 
 
-def digest(prepared: Prepared, **options: Any) -> str:
+def digest(prepared: PreparedRun, **options: Any) -> str:
     simulation = Simulation(prepared, **options)
     records(simulation)
     return model_sha256(simulation.session.state.model)

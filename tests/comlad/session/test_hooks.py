@@ -11,7 +11,7 @@ from samples import small
 from comlad.compression import Buffer
 from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState
 from comlad.runs import RoundRecord
 from comlad.session import Simulation, Snapshot
@@ -67,7 +67,7 @@ class Watchdog(RoundHook):
 
 
 @dataclass(frozen=True)
-class Watched(Prepared):
+class Watched(PreparedRun):
     def hooks(
         self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
     ) -> list[RoundHook]:
@@ -76,7 +76,9 @@ class Watched(Prepared):
 
 def start(snapshot: Snapshot | None = None) -> tuple[Simulation, Watchdog]:
     prepared = small("devices.byzantine=[3]", "attack.factor=-100")
-    job = Watched(prepared.experiment, prepared.data, prepared.objective, prepared.evaluated)
+    job = Watched(
+        prepared.experiment, prepared.data, prepared.objective, prepared.evaluation_objective
+    )
     simulation = Simulation(job, snapshot=snapshot)
     (hook,) = simulation.session.hooks
     assert isinstance(hook, Watchdog)

@@ -22,7 +22,7 @@ from comlad.audit import Auditor, Case, Rollback
 from comlad.config import with_assignments
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import StateVectors
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.method import MAX_EXTRAS_BYTES, Downlink, Extras, LocalResult, LocalUpdate, TaskBatch
 from comlad.rounds import (
     Assignment,
@@ -46,7 +46,7 @@ def scale_field(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make devices scale their updates by a factor that the server derives from its model."""
     unscaled = LocalUpdate.__call__
 
-    def plan_extras(self: Prepared, state: ServerState) -> dict[str, Any]:
+    def plan_extras(self: PreparedRun, state: ServerState) -> dict[str, Any]:
         return {"scale": 1 / (2 + float(np.abs(state.model).max()))}
 
     def scaled(self: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
@@ -55,12 +55,12 @@ def scale_field(monkeypatch: pytest.MonkeyPatch) -> None:
             update.gradient = batch.extras.get("scale", 1.0) * update.gradient
         return updates, optimizer_states
 
-    monkeypatch.setattr(Prepared, "plan_extras", plan_extras)
+    monkeypatch.setattr(PreparedRun, "plan_extras", plan_extras)
     monkeypatch.setattr(LocalUpdate, "extra_fields", SCALE_FIELD)
     monkeypatch.setattr(LocalUpdate, "__call__", scaled)
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
 
 
@@ -79,7 +79,7 @@ def final_digest(simulation: Simulation) -> str:
 
 
 def remove_field(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Prepared, "plan_extras", lambda *_: {})
+    monkeypatch.setattr(PreparedRun, "plan_extras", lambda *_: {})
 
 
 @pytest.mark.usefixtures("scale_field")
@@ -172,7 +172,7 @@ def test_new_fields_go_into_the_extras() -> None:
 
 
 def test_the_server_does_not_send_an_undeclared_field(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Prepared, "plan_extras", lambda *_: {"scale": 0.5})
+    monkeypatch.setattr(PreparedRun, "plan_extras", lambda *_: {"scale": 0.5})
 
     with pytest.raises(RoundError, match="unknown field 'scale'"):
         Simulation(experiment()).run_round()

@@ -8,7 +8,7 @@ from reply_samples import reply_to
 from samples import fresh_rng, small
 
 from comlad.errors import RoundError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import DeviceStates, device_messages, process_groups
 from comlad.runs import RoundRecord
 from comlad.session import Session
@@ -17,7 +17,7 @@ ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
 
 def run(
-    prepared: Prepared, per_process: int = 1, arrival: int = 0, missing: Sequence[int] = ()
+    prepared: PreparedRun, per_process: int = 1, arrival: int = 0, missing: Sequence[int] = ()
 ) -> tuple[dict[str, Any], list[RoundRecord]]:
     """Run an experiment without a network, and return its summary and records.
 

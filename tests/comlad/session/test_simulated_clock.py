@@ -10,7 +10,7 @@ import pytest
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.network._link import packet_bytes
 from comlad.runs import RoundRecord, model_sha256
 from comlad.session import Simulation
@@ -28,7 +28,7 @@ ATTACKED = "devices.byzantine=[4]", 'attack={kind="alie"}', 'aggregator={kind="t
 SPARSE = 'compressor={kind="random-sparsification", keep=9}'
 
 
-def experiment(*assignments: str) -> Prepared:
+def experiment(*assignments: str) -> PreparedRun:
     return prepare(read_experiment(with_assignments(BASE, assignments)))
 
 

@@ -10,7 +10,7 @@ from samples import tables
 from comlad.attacks._reversed import SignFlip
 from comlad.coordinator import events
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
 from comlad.runs import Direction, Participation
 from comlad.session import ClosedRound, OpenRound, Session, Simulation
@@ -42,7 +42,7 @@ ESTIMATORS: tuple[dict[str, Any], ...] = (
 )
 
 
-def random_experiment(rng: random.Random) -> Prepared:
+def random_experiment(rng: random.Random) -> PreparedRun:
     while True:
         count = rng.choice((3, 5, 8, 12, 260))
         byzantine = rng.randint(0, (count - 1) // 3)
@@ -78,7 +78,7 @@ def random_experiment(rng: random.Random) -> Prepared:
 class Process:
     """A device process, without its connection."""
 
-    def __init__(self, prepared: Prepared, devices: tuple[int, ...], *, byzantine: bool) -> None:
+    def __init__(self, prepared: PreparedRun, devices: tuple[int, ...], *, byzantine: bool) -> None:
         data = prepared.data.train
         welcome = encode_welcome(prepared, devices, encode_dataset(data).digest())
         decoded = decode_welcome(parse_response(welcome).welcome)

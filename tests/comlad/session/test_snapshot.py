@@ -11,7 +11,7 @@ from expected_errors import raises
 from samples import name_of, small, tables
 
 from comlad.attacks import StatefulAttack
-from comlad.experiment import Prepared, fixed_settings, read_experiment
+from comlad.experiment import PreparedRun, fixed_settings, read_experiment
 from comlad.rounds import DeviceState, LastAccepted, ServerState
 from comlad.runs import Participation
 from comlad.session import Session, Simulation, Snapshot
@@ -32,7 +32,7 @@ def through_a_file(snapshot: Snapshot) -> Snapshot:
     return Snapshot(snapshot.round, arrays, json.loads(json.dumps(snapshot.summary)))
 
 
-def run(prepared: Prepared, resume: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+def run(prepared: PreparedRun, resume: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """The summary and the records of a run, which is stopped and resumed after every round."""
     simulation = Simulation(prepared, participation=PARTICIPATION)
     lines = []
@@ -44,7 +44,7 @@ def run(prepared: Prepared, resume: bool) -> tuple[dict[str, Any], list[dict[str
     return simulation.session.summary("inprocess", 0.0, {}), lines
 
 
-def eleven(changes: dict[str, Any]) -> Prepared:
+def eleven(changes: dict[str, Any]) -> PreparedRun:
     devices = "devices.count=11", "devices.byzantine=[2, 9]", "devices.too_few='skip'"
     return small(*devices, f"rounds={ROUNDS}", **changes)
 

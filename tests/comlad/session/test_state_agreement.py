@@ -12,7 +12,7 @@ from samples import close_with, fresh_rng, initial_state, name_of, small, with_e
 from comlad.compression import Payload
 from comlad.coordinator import draw_participants
 from comlad.estimators import StateVectors
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
@@ -42,7 +42,7 @@ ESTIMATORS = [
 ]
 
 
-def prepared_with(estimator: dict[str, Any], compressor: str, **changes: Any) -> Prepared:
+def prepared_with(estimator: dict[str, Any], compressor: str, **changes: Any) -> PreparedRun:
     return small(
         f"rounds={ROUNDS}",
         estimator=estimator,
@@ -65,7 +65,7 @@ class Process:
         checkpoints: The rounds from which the server can resume.
     """
 
-    prepared: Prepared
+    prepared: PreparedRun
     device: int
     history: StateHistory = field(default_factory=StateHistory)
     fetches: int = 0
@@ -106,7 +106,7 @@ class Process:
 class Cluster:
     """A server and device processes, without a network."""
 
-    def __init__(self, prepared: Prepared, state: ServerState | None = None) -> None:
+    def __init__(self, prepared: PreparedRun, state: ServerState | None = None) -> None:
         self.prepared = prepared
         self.rng = fresh_rng(0)
         self.state = initial_state(prepared) if state is None else state

@@ -10,7 +10,7 @@ from samples import accepted_vectors, dense_payload, open_inbox, reject, rejecti
 
 from comlad.compression import Payload
 from comlad.errors import Status
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
@@ -23,7 +23,7 @@ DEVICES = 5
 
 
 @pytest.fixture(scope="module")
-def prepared() -> Prepared:
+def prepared() -> PreparedRun:
     changes: dict[str, Any] = {
         "problem": {"kind": "quadratic", "dimension": Q},
         "compressor": {"kind": "identity"},
@@ -35,7 +35,7 @@ Opened = tuple[Inbox, RoundPlan, ByteCount]
 
 
 @pytest.fixture
-def opened(prepared: Prepared) -> Opened:
+def opened(prepared: PreparedRun) -> Opened:
     return open_inbox(prepared)
 
 
@@ -228,7 +228,7 @@ INVALID_CHUNKS: dict[str, tuple[Any, str, Status]] = {
 
 @pytest.mark.parametrize(("make", "reason", "status"), INVALID_CHUNKS.values(), ids=INVALID_CHUNKS)
 def test_rejects_invalid_chunks(
-    prepared: Prepared, opened: Opened, make: Any, reason: str, status: Status
+    prepared: PreparedRun, opened: Opened, make: Any, reason: str, status: Status
 ) -> None:
     assert reply_bound(prepared.method, 1) == BOUND
     inbox, plan, _ = opened
@@ -296,7 +296,7 @@ def test_limits_the_memory_of_an_endless_reply(opened: Opened) -> None:
     assert left < 10_000
 
 
-def test_drops_an_incomplete_reply_after_its_round(prepared: Prepared) -> None:
+def test_drops_an_incomplete_reply_after_its_round(prepared: PreparedRun) -> None:
     inbox, plan, _ = open_inbox(prepared)
     first, *rest = chunks(plan)
     feed(inbox, (2,), [first])

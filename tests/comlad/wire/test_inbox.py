@@ -24,7 +24,7 @@ from samples import (
 
 from comlad.compression import Payload
 from comlad.errors import Status
-from comlad.experiment import Prepared, prepare
+from comlad.experiment import PreparedRun, prepare
 from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.runs import ByteCount, Direction
@@ -35,7 +35,7 @@ from comlad.wire._uplink import plan_bound
 Stream = tuple[int, ...]
 
 
-def reply_of(prepared: Prepared, plan: RoundPlan, stream: Stream) -> bytes:
+def reply_of(prepared: PreparedRun, plan: RoundPlan, stream: Stream) -> bytes:
     payloads = payloads_for(prepared, plan)
     return reply_to(plan, [payloads[device] for device in stream])
 
@@ -75,7 +75,7 @@ class TestUncompressedVectors:
     UNCOMPRESSED = dense_payload(np.ones(6, np.float32))
     COMPRESSED = GOOD
 
-    def rejection_of(self, prepared: Prepared, plan: RoundPlan, payload: Payload) -> str | None:
+    def rejection_of(self, prepared: PreparedRun, plan: RoundPlan, payload: Payload) -> str | None:
         """The reason why the payload is rejected; None if it is accepted."""
         inbox = Inbox(replies_to(prepared, plan), ByteCount(5))
         rejections = rejections_of(inbox, (1, 3), reply_to(plan, [None, payload]))
@@ -165,7 +165,7 @@ class TestUncompressedVectors:
         assert self.rejection_of(prepared, replace(plan, full_round=False), masked) is None
 
     @pytest.mark.parametrize("prepared", [WARM, MARINA], ids=["warm", "marina"])
-    def test_are_within_the_bound_of_a_reply(self, prepared: Prepared) -> None:
+    def test_are_within_the_bound_of_a_reply(self, prepared: PreparedRun) -> None:
         wide = {"kind": "linear-regression", "dimension": 20_000}
         prepared = prepare(replace(prepared.experiment, problem=PROBLEMS.read(wide)))
         inbox, plan, _ = open_inbox(prepared)
@@ -219,7 +219,7 @@ class TestSimulatedReplies:
         return accepted, replies.cohort.rejected, (counted.to_json(), counted.framing())
 
     def assert_same_result(
-        self, prepared: Prepared, streams: Sequence[Stream], payloads: Sequence[Payload | None]
+        self, prepared: PreparedRun, streams: Sequence[Stream], payloads: Sequence[Payload | None]
     ) -> None:
         """Assert that simulated replies have the result of their messages."""
         sent, plan, counted_sent = open_inbox(prepared)

@@ -11,7 +11,7 @@ from samples import initial_state, small
 from simulated_rounds import simulate
 
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import Prepared
+from comlad.experiment import PreparedRun
 from comlad.rounds import Assignment, ServerState, plan_round
 from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
@@ -24,7 +24,7 @@ DENSE, ROUND_ROBIN, TOP_K = (
 )
 
 
-def run(compressor: Any, *assignments: str) -> Prepared:
+def run(compressor: Any, *assignments: str) -> PreparedRun:
     return small(
         "downlink.bits=2",
         *assignments,
@@ -38,12 +38,12 @@ def run(compressor: Any, *assignments: str) -> Prepared:
     )
 
 
-def states(prepared: Prepared) -> list[ServerState]:
+def states(prepared: PreparedRun) -> list[ServerState]:
     return [initial_state(prepared), *(state for state, _ in simulate(prepared))]
 
 
 class Device:
-    def __init__(self, prepared: Prepared) -> None:
+    def __init__(self, prepared: PreparedRun) -> None:
         self._prepared = prepared
         welcome = welcome_to(prepared, (0,))
         self.copy = ModelCopy(welcome, prepared.objective)

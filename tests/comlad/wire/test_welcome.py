@@ -12,7 +12,7 @@ from comlad.attacks import ATTACKS
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS
-from comlad.experiment import Prepared, secrets_of
+from comlad.experiment import PreparedRun, secrets_of
 from comlad.method import Local
 from comlad.problems import FiniteSumObjective, LinearRegression
 from comlad.problems._regression import LogisticRegression
@@ -22,7 +22,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, encode_welcome
 
 
-def message(prepared: Prepared, devices: tuple[int, ...]) -> pb.Welcome:
+def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
     data = encode_welcome(prepared, devices, encode_dataset(prepared.data.train).digest())
     return pb.TrainResponse.FromString(data).welcome
 

@@ -9,7 +9,7 @@ import pytest
 import comlad
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import Prepared, prepare
+from comlad.experiment import PreparedRun, prepare
 from comlad.runs import model_sha256
 from comlad_lab.study import RunResult, StudyResults, read_study
 from comlad_lab.study._cells import Cells
@@ -33,7 +33,7 @@ ATTACKED = (
 )
 
 
-def run(*assignments: str) -> tuple[Prepared, RunResult]:
+def run(*assignments: str) -> tuple[PreparedRun, RunResult]:
     experiment, fedbuff = read_variant(with_assignments(BASE, assignments), Path(), "inprocess")
     assert fedbuff is not None
     prepared = prepare(experiment)

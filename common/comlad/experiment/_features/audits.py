@@ -22,7 +22,7 @@ from comlad.coordinator import Coordinator
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._loaded import Feature, Hooks, Saved
+from comlad.experiment._loaded import Feature, Hooks, HookStates
 from comlad.method import Method
 from comlad.problems import rounding_bound
 from comlad.rounds import ServerState
@@ -107,7 +107,7 @@ class Audits(Feature):
         return replace(method, trailer_bytes=trailer_bytes)
 
     def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
     ) -> Hooks:
         if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
             yield Reassignment(

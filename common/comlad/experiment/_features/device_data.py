@@ -10,10 +10,10 @@ import numpy as np
 from comlad.config import error_context
 from comlad.datasets import (
     SampleData,
+    columns_without_scales,
     described_encoding,
     evaluation_data,
     is_on_devices,
-    open_columns,
     read_test_samples,
     with_test_scales,
 )
@@ -46,10 +46,10 @@ class DeviceData(Feature):
             raise ConfigError(message, key="--data", code="missing")
 
     def adapt(self, method: Method) -> Method:
-        if not self.run.reporting:
+        if not self.run.held_out_by_device:
             return method
         every = self.experiment.evaluation.every or 1
-        evaluator = HeldOutEvaluator(self.experiment.problem, self.run.reporting, every)
+        evaluator = HeldOutEvaluator(self.experiment.problem, self.run.held_out_by_device, every)
         return replace(method, local=replace(method.local, evaluator=evaluator))
 
 
@@ -106,7 +106,9 @@ def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
         return problem, data, data
 
     completed, data, server_data = _load_test(problem, count)
-    if experiment.start_from is not None and open_columns(completed):  # reuse that run's scales
+    if experiment.start_from is not None and columns_without_scales(
+        completed
+    ):  # reuse that run's scales
         earlier = start_tables(experiment.start_from).get("problem", {})
         completed, data, server_data = _load_test(with_scales_of(completed, earlier), count)
     return cast("Problem", completed), data, server_data
@@ -115,7 +117,7 @@ def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
 def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]:
     """Like `load_data`, for a server that has at most a test set."""
     problem, samples, warnings = read_test_samples(problem)
-    if samples is not None and problem.standardize == "test" and open_columns(problem):
+    if samples is not None and problem.standardize == "test" and columns_without_scales(problem):
         problem, scale_warnings = with_test_scales(problem, samples)
         warnings += tuple(scale_warnings)
 

@@ -23,7 +23,7 @@ class DifferentialPrivacy(Feature):
         self.settings.check_problem(self.experiment.problem)
         self.settings.check_objective(self.experiment.problem, self.run.objective)
         check_delta(self.settings.delta, self.run.sizes)
-        if self.run.reporting:
+        if self.run.held_out_by_device:
             raise ConfigError(NO_REPORTS, key="--report", code="conflict")
 
     def check_local_devices(self) -> None:

@@ -9,7 +9,7 @@ from comlad.compression import Buffer
 from comlad.coordinator import Coordinator, events
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment._loaded import Feature, Hooks, Saved
+from comlad.experiment._loaded import Feature, Hooks, HookStates
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
 from comlad.rounds import RoundHook, ServerState
 
@@ -28,7 +28,7 @@ class TrainingScripts(Feature):
         return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
 
     def hooks(
-        self, method: Method, coordinator: Coordinator, start: ServerState, saved: Saved
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
     ) -> Hooks:
         return [_SampleCounts(coordinator)] if weights_by_samples(self.experiment.problem) else []
 

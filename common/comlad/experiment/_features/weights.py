@@ -5,7 +5,7 @@ from typing import Any
 
 from comlad.datasets import weights_by_samples
 from comlad.experiment._experiment import Experiment
-from comlad.experiment._loaded import Feature, Loaded
+from comlad.experiment._loaded import Feature, LoadedRun
 from comlad.runs import Totals
 
 
@@ -29,7 +29,7 @@ class SampleWeights(Feature):
         return {"weights": weights} if samples else {}
 
 
-def sample_counts(run: Loaded) -> dict[int, int]:
+def sample_counts(run: LoadedRun) -> dict[int, int]:
     """Map device ids to sample counts; empty unless counts are weights and known locally."""
     if not weights_by_samples(run.experiment.problem):
         return {}

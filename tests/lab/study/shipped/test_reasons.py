@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from samples import context, permutation_of
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
-from comlad.experiment import Prepared, prepare, read_experiment
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import (
     RoundPlan,
     ServerState,
@@ -34,13 +34,13 @@ MEAN = FIGURE_4["VA"]["aggregator"]
 TRIMMED = FIGURE_4["CWTM"]["aggregator"]
 
 
-def plans(prepared: Prepared) -> list[RoundPlan]:
+def plans(prepared: PreparedRun) -> list[RoundPlan]:
     """The plans of some rounds, all at x_0."""
     model = np.zeros(prepared.objective.dimension)
     return [plan_round(prepared.method, ServerState(round, model)) for round in range(ROUNDS)]
 
 
-def sent(prepared: Prepared, plan: RoundPlan) -> NDArray[np.float64]:
+def sent(prepared: PreparedRun, plan: RoundPlan) -> NDArray[np.float64]:
     group = prepared.device_group()
     payloads, _ = device_messages(group, plan.assignment_for(group.devices), {})
     vectors = np.zeros((N, prepared.method.width))
@@ -50,13 +50,13 @@ def sent(prepared: Prepared, plan: RoundPlan) -> NDArray[np.float64]:
     return vectors
 
 
-def honest(prepared: Prepared) -> list[int]:
+def honest(prepared: PreparedRun) -> list[int]:
     experiment = prepared.experiment
     byzantine = byzantine_devices(experiment.devices, experiment.seed)
     return [device for device in range(N) if device not in byzantine]
 
 
-def largest(prepared: Prepared) -> tuple[NDArray[np.intp], float]:
+def largest(prepared: PreparedRun) -> tuple[NDArray[np.intp], float]:
     """The 20 subsets with the largest gradients at x_0, and their share of the squared norms."""
     gradients = prepared.objective.gradients(np.zeros(N), np.arange(N))
     squared = (gradients**2).sum(axis=1)
