@@ -23,7 +23,7 @@ from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import PreparedRun, read_start_buffers
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
 from comlad.process.threads import restoring_torch_threads
-from comlad.runs import reading
+from comlad.runs import translate_read_errors
 
 __all__ = ["Model", "Prediction", "describe_model", "load_model"]
 
@@ -219,10 +219,10 @@ def load_model(directory: str | Path) -> Model:
     if not description_file.is_file():
         hint = "it is written when a classification or regression run finishes"
         raise ConfigError(f"{description_file} does not exist; {hint}", code="unreadable")
-    with reading(description_file):
+    with translate_read_errors(description_file):
         description = json.loads(description_file.read_text("utf-8"))
         encoding = Encoding.from_json(description)
-    with reading(directory / "model.npy"):
+    with translate_read_errors(directory / "model.npy"):
         parameters = np.load(directory / "model.npy", allow_pickle=False)
 
     experiment_file = directory / "experiment.toml"

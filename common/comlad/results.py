@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from comlad.config import require_packages
 from comlad.errors import ConfigError
-from comlad.runs import RunReader, reading
+from comlad.runs import RunReader, translate_read_errors
 
 if TYPE_CHECKING:  # pandas is optional
     from pandas import DataFrame
@@ -54,7 +54,7 @@ def _study_rows(directories: Iterable[str | Path]) -> Iterator[dict[str, Any]]:
     """The rows of each study's results.csv."""
     for directory in directories:
         file = Path(directory, "results.csv")
-        with reading(file), file.open(encoding="utf-8", newline="") as lines:
+        with translate_read_errors(file), file.open(encoding="utf-8", newline="") as lines:
             for row in csv.DictReader(lines):
                 yield {"study": str(directory), **row, **_numbers(row)}
 

@@ -369,7 +369,7 @@ class _Cluster:
 
         # A device that an audit has excluded is expected to exit. Read the findings from the files,
         # because the server's event about the exclusion may not have arrived yet.
-        excluded = {finding.device for finding in read_findings(self._directory) if finding.out}
+        excluded = {finding.device for finding in read_findings(self._directory) if finding.is_ban}
         if excluded.issuperset(device.ids):
             return None
         return reason or f"{_describe_devices(device.ids)} exited before the run started"

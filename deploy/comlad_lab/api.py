@@ -32,7 +32,7 @@ from comlad.experiment import (
 )
 from comlad.process.threads import restoring_torch_threads
 from comlad.results import data_frame
-from comlad.runs import RunReader, check_steps, metrics_from_json
+from comlad.runs import RunReader, check_skipped_rounds, metrics_from_json
 from comlad_lab.commands import STUDY_PACKAGES
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.listing import REGISTRIES
@@ -146,7 +146,7 @@ def run(
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
 
-    check_steps(finished.summary)
+    check_skipped_rounds(finished.summary)
     for warning in finished.summary.get("warnings", ()):
         logger.warning("%s", warning)
     return finished
@@ -244,7 +244,7 @@ class FinishedRun:
         self.model: NDArray[np.float64] = np.load(directory / "model.npy")
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
-        self.summary: dict[str, Any] = reader.ended()
+        self.summary: dict[str, Any] = reader.final_summary()
 
         self.site_metrics: dict[int, dict[str, Any]] = {}
         for device, claims in enumerate(reader.totals.claimed):

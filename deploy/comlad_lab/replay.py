@@ -17,7 +17,7 @@ from comlad.runs import (
     RunReader,
     model_sha256,
     read_participation,
-    reading,
+    translate_read_errors,
 )
 from comlad.session import Simulation
 from comlad_deploy.scripts import running_scripts
@@ -96,7 +96,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
     state = simulation.session.state
     digest = model_sha256(state.model, state.buffers)
-    equal = digest == run.ended()["model_sha256"]
+    equal = digest == run.final_summary()["model_sha256"]
     return ReplayResult(
         equal=equal,
         model_sha256=digest,
@@ -166,13 +166,17 @@ def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participati
     Raises:
         ConfigError: The file is unreadable or has fewer rounds.
     """
-    with reading(file), error_context(f"{file}:"), file.open(encoding="utf-8") as lines:
+    with (
+        translate_read_errors(file),
+        error_context(f"{file}:"),
+        file.open(encoding="utf-8") as lines,
+    ):
         return read_participation(lines, devices, rounds)
 
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:
     """The rounds in which decoding failed, among the first `rounds` lines of rounds.jsonl."""
-    with reading(file), file.open(encoding="utf-8") as lines:
+    with translate_read_errors(file), file.open(encoding="utf-8") as lines:
         records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
         return [record.round for record in records if record.decode_failed]
 

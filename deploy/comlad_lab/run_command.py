@@ -11,7 +11,7 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError
 from comlad.experiment import prepare, read_experiment_file
 from comlad.problems import NeuralNetwork
-from comlad.runs import check_steps
+from comlad.runs import check_skipped_rounds
 from comlad_lab.progress import progress
 from comlad_lab.replay import describe_decoding, participation_in, undecoded_in
 from comlad_lab.run import RunSettings, ready_to_run, run_prepared
@@ -90,7 +90,7 @@ def run_file(
             if difference:
                 logger.warning("%s", difference)
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
-    check_steps(summary)
+    check_skipped_rounds(summary)
 
 
 def _check_options(settings: RunSettings, replay: Path | None) -> None:

@@ -34,7 +34,14 @@ from comlad.rounds import (
     describe_build,
     plan_round,
 )
-from comlad.runs import Participation, RunReader, metrics_to_json, model_sha256, printable, reading
+from comlad.runs import (
+    Participation,
+    RunReader,
+    metrics_to_json,
+    model_sha256,
+    printable,
+    translate_read_errors,
+)
 from comlad.session import RecordedArrivals, Session, Simulation
 from comlad_server.audit_files import (
     AUDITS,
@@ -70,8 +77,8 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     chain = _check_chain(directory / "rounds.jsonl")
     run = RunReader(directory)
     participation = [record.participation for record in run.read()]
-    summary = run.ended()
-    with reading(directory / "summary.json"):
+    summary = run.final_summary()
+    with translate_read_errors(directory / "summary.json"):
         agreement = {
             "rounds.jsonl": _has_totals(run),
             "experiment.toml": summary["experiment"] == json.loads(json.dumps(run.experiment)),
@@ -96,7 +103,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
 def _check_chain(file: Path) -> str:
     """Check the hash chain over the lines of rounds.jsonl, and return its last link."""
     link = b""
-    with reading(file), file.open("rb") as lines:
+    with translate_read_errors(file), file.open("rb") as lines:
         for round, line in enumerate(lines):
             if round == 0 and b'"chain"' not in line and b'"audited"' not in line:
                 message = f"the run in {file.parent} has no [audit], so there is nothing to verify"
@@ -109,7 +116,7 @@ def _check_chain(file: Path) -> str:
 
 def _has_totals(run: RunReader) -> bool:
     """Return True if the summary's findings, metrics and counts match the recorded rounds."""
-    summary = run.ended()
+    summary = run.final_summary()
     totals = run.totals
     if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
         return bool(summary["audit"]["caught"] == totals.findings)
@@ -131,7 +138,7 @@ def _digest(directory: Path, chain: str) -> str:
     names = ("summary.json", "model.npy", "model.json", "model.safetensors")
     for pattern in (*names, f"{AUDITS}/*/finding.json"):
         for path in sorted(directory.glob(pattern)):
-            with reading(path), path.open("rb") as file:
+            with translate_read_errors(path), path.open("rb") as file:
                 digest.update(file_digest(file, "sha256").digest())
     return digest.hexdigest()
 
@@ -281,7 +288,7 @@ def _check_rounds(
         session = simulation.session
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
 
-    is_same = model_sha256(session.state.model) == run.ended()["model_sha256"]
+    is_same = model_sha256(session.state.model) == run.final_summary()["model_sha256"]
     _require(is_same, "the replay ends with a different model")
     return f"rounds: {text}"
 
@@ -301,7 +308,7 @@ def _auditing_session(prepared: PreparedRun, *, is_alike: bool) -> Session:
         tolerates_rounding = True
 
     if tolerates_rounding:
-        _auditor(session).heterogeneous.update(range(prepared.method.device_count))
+        _auditor(session).heterogeneous_ids.update(range(prepared.method.device_count))
     return session
 
 
@@ -311,7 +318,7 @@ def _caught_devices(participation: History) -> set[int]:
         if not recorded.audit:
             continue
         for finding in recorded.audit.findings:
-            if finding.out or finding.kind == "wrong":
+            if finding.is_ban or finding.kind == "wrong":
                 caught.add(finding.device)
     return caught
 

@@ -47,7 +47,7 @@ class AuditEnforcement(ServerHook):
         findings = read_findings(directory)
         auditor.resume(findings, self._debt_files.read())
         for finding in findings:  # the server may have died right after writing one
-            if not finding.out:
+            if not finding.is_ban:
                 continue
             if key := read_key(directory, finding):
                 auditor.ban_with(finding, key.devices)
@@ -87,9 +87,9 @@ class AuditEnforcement(ServerHook):
             return
 
         if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
-            self._auditor.heterogeneous.update(devices)
-        elif not self._auditor.heterogeneous.issuperset(devices):
-            ids = sorted({*self._auditor.heterogeneous, *devices})
+            self._auditor.heterogeneous_ids.update(devices)
+        elif not self._auditor.heterogeneous_ids.issuperset(devices):
+            ids = sorted({*self._auditor.heterogeneous_ids, *devices})
             if risk := why_tolerance_is_unsafe(self._method):
                 fix = f" (audits cannot allow a tolerance, because {risk})"
             else:
@@ -114,9 +114,9 @@ class AuditEnforcement(ServerHook):
         return ()
 
     def _announce(self, finding: Finding) -> None:
-        fields = {"round": finding.round, "device": finding.device, "out": finding.out}
+        fields = {"round": finding.round, "device": finding.device, "out": finding.is_ban}
         self._connections.emit("caught", **fields, reason=finding.sentence)
-        if finding.out:
+        if finding.is_ban:
             self._connections.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
                 self._revoke(finding, key)

@@ -33,7 +33,7 @@ from comlad_server.certificates import (
     RevocationList,
     expiry_dates,
     file_times,
-    read_caught_keys,
+    read_audit_revocations,
     read_revocation_list,
 )
 
@@ -82,7 +82,7 @@ class Peers:
                 text = "%s is missing, so revoked certificates are accepted; copy it from the CA"
                 logger.warning(text, file)
             self._read_revocations(self._directory)
-            self._revoked_by_audit = read_caught_keys(self._directory)
+            self._revoked_by_audit = read_audit_revocations(self._directory)
             for reason in self._revoked_by_audit.values():
                 logger.info("refusing a revoked certificate: %s", reason)
 
@@ -183,7 +183,7 @@ class Peers:
         file = directory / "crl.pem"
         number = self._revoked.number
         is_missing = file_times(directory, file.name) == (None,)
-        if is_missing and not self._revoked.dates:
+        if is_missing and not self._revoked.dates_by_serial:
             return  # the constructor has warned
 
         newer = read_revocation_list(file, read_keys(directory).ca)
@@ -199,12 +199,12 @@ class Peers:
             self._read_revocations(directory)
         except ConfigError as error:
             logger.warning("keeping the old revocation list: %s", error)
-        if self._revoked.dates == before.dates:
+        if self._revoked.dates_by_serial == before.dates_by_serial:
             return
 
-        logger.info("the revocation list now has %d entries", len(self._revoked.dates))
+        logger.info("the revocation list now has %d entries", len(self._revoked.dates_by_serial))
         for device, call in self.joined.items():
-            if date := self._revoked.dates.get(call.serial_number):
+            if date := self._revoked.dates_by_serial.get(call.serial_number):
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for calls in self._calls.values():
             for call in list(calls):
@@ -222,7 +222,7 @@ class Peers:
                 reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
                 return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
 
-        if date := self._revoked.dates.get(call.serial_number):
+        if date := self._revoked.dates_by_serial.get(call.serial_number):
             reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
             return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
         return None

@@ -16,7 +16,7 @@ from comlad.experiment import PreparedRun, with_earlier_scales
 from comlad.problems import NO_BUFFERS
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import AcceptedConnections, CongestionControl
-from comlad.runs import RunReader, Totals, check_steps
+from comlad.runs import RunReader, Totals, check_skipped_rounds
 from comlad.session import Session
 from comlad.wire import encode_finished
 from comlad_server._connections import Connections
@@ -59,7 +59,7 @@ async def run_program(prepared: PreparedRun, options: ServerOptions, observer: O
     with exit_in_time(1, logger.error, on_signal), handle_signals():
         try:
             summary = await serve(prepared, options, observer, stop)
-            check_steps(summary)
+            check_skipped_rounds(summary)
         finally:
             await _wait_for_calls()
 
@@ -173,7 +173,7 @@ def _finished_run(prepared: PreparedRun, out: Path, rounds: int, observe: Observ
     count = prepared.experiment.devices.count
     connections = Connections(Session(prepared).coordinator, ServerTotals(count), observe)
     for finding in read_findings(out):
-        if finding.out:
+        if finding.is_ban:
             connections.coordinator.handle(
                 events.Banned(finding.device, finding.description, finding.round)
             )

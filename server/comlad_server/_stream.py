@@ -74,7 +74,7 @@ class Stream:
 
         None means that the process needs the whole model.
         """
-        if broadcast.has_updates and not self._takes_updates:
+        if broadcast.is_compressed and not self._takes_updates:
             return None
         return self._model_id
 

@@ -19,7 +19,7 @@ from comlad.process.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.wire import transport_bound
 from comlad_server._options import ServerOptions, cannot_listen
 from comlad_server._slots import SPARE_CONNECTIONS
-from comlad_server.certificates import check_dates, check_keys, file_times
+from comlad_server.certificates import check_keys, check_validity_period, file_times
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class CertificateReloader:
 
 def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
     check_keys(keys, SERVER)
-    check_dates(keys)
+    check_validity_period(keys)
     return grpc.ssl_server_certificate_configuration([(keys.key, keys.certificate)], keys.ca)
 
 

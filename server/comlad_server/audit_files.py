@@ -30,7 +30,7 @@ from comlad.method import Method
 from comlad.process.portability import sync_directory
 from comlad.rng import device_key
 from comlad.rounds import RoundHook, describe_build
-from comlad.runs import Finding, RoundRecord, Totals, reading
+from comlad.runs import Finding, RoundRecord, Totals, translate_read_errors
 
 AUDITS = "audits"
 
@@ -117,7 +117,7 @@ class DebtFiles:
     def read(self) -> list[Debt]:
         """Read the debts of an earlier server; raises ConfigError if a file is damaged."""
         for file in sorted(self._folder.glob("[0-9]*.npz")):
-            with reading(file):
+            with translate_read_errors(file):
                 arrays = _unpack(file.read_bytes())
                 values = json.loads(arrays["values"].tobytes())
                 case = Case.join(values["device"], values, arrays)
@@ -154,7 +154,7 @@ def read_findings(directory: Path) -> list[Finding]:
     """Read the findings of a run, in round order."""
     findings = []
     for file in sorted((directory / AUDITS).glob("*/finding.json")):
-        with reading(file):
+        with translate_read_errors(file):
             contents = json.loads(file.read_bytes())
             fields = {name: contents[name] for name in Finding._fields}
             findings.append(Finding(**fields))
@@ -164,7 +164,7 @@ def read_findings(directory: Path) -> list[Finding]:
 def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
     """Read the certificate of a finding's device; None if the run had no TLS."""
     file = _folder(directory, finding) / "finding.json"
-    with reading(file):
+    with translate_read_errors(file):
         key = json.loads(file.read_bytes()).get("key")
         if not key:
             return None
@@ -174,7 +174,7 @@ def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
 def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
     """Read a finding's wrong reply, and the scale against which it was compared."""
     folder = _folder(directory, finding)
-    with reading(folder):
+    with translate_read_errors(folder):
         contents = json.loads((folder / "finding.json").read_bytes())
         data = (folder / "case.npz").read_bytes()
         if sha256(data).hexdigest() != contents["sha256"]:
@@ -189,7 +189,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
 def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
     """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
     file = directory / AUDITS / "replies" / f"{round}.npz"
-    with reading(file):
+    with translate_read_errors(file):
         arrays = _unpack(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}
         return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
@@ -258,7 +258,7 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
 
 def _folder(directory: Path, finding: Finding) -> Path:
     # A device can have several findings in a round, but only one for a wrong reply.
-    is_suspension = finding.kind in ("unanswered", "overdue") and not finding.out
+    is_suspension = finding.kind in ("unanswered", "overdue") and not finding.is_ban
     suffix = f"-{finding.kind}" if is_suspension or finding.kind == "key" else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 

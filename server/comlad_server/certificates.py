@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from comlad.config import SERVER, SERVER_NAME, Keys, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
-from comlad.runs import reading
+from comlad.runs import translate_read_errors
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class RevocationList(NamedTuple):
     """The contents of crl.pem: the date on which each listed certificate was revoked."""
 
     number: int = 0  # increases with every new list
-    dates: Mapping[int, datetime] = {}  # by serial number
+    dates_by_serial: Mapping[int, datetime] = {}
 
 
 def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
@@ -40,7 +40,7 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
         The certificate.
 
     Raises:
-        ConfigError: A file is invalid or does not match. Dates are left to `check_dates`.
+        ConfigError: A file is invalid or does not match. Dates are left to `check_validity_period`.
     """
     directory = keys.directory
     ca, certificate = _certificates(keys).values()
@@ -64,7 +64,7 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     return certificate
 
 
-def check_dates(keys: Keys) -> None:
+def check_validity_period(keys: Keys) -> None:
     """Raise ConfigError if the certificate or that of the CA is not valid now."""
     now = datetime.now(UTC)
     for path, certificate in _certificates(keys).items():
@@ -94,11 +94,11 @@ async def wait_for_clock(directory: Path) -> None:
         await asyncio.sleep(1)
 
 
-def read_caught_keys(directory: Path) -> dict[int, str]:
+def read_audit_revocations(directory: Path) -> dict[int, str]:
     """Map the serial number of each certificate that an audit revoked to the reason."""
     reasons = {}
     for file in sorted(directory.glob("caught/*.txt")):
-        with reading(file):
+        with translate_read_errors(file):
             reasons[int(file.stem, 16)] = file.read_text("utf-8").strip()
     return reasons
 

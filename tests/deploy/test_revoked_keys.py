@@ -21,7 +21,7 @@ def serial_number(directory: Path) -> int:
 def listed(directory: Path) -> set[int]:
     """The serial numbers in the list among the server's keys."""
     ca = (directory / "ca.pem").read_bytes()
-    return set(read_revocation_list(directory / "server" / "crl.pem", ca).dates)
+    return set(read_revocation_list(directory / "server" / "crl.pem", ca).dates_by_serial)
 
 
 def revoked_names(directory: Path) -> list[str]:

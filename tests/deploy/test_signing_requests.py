@@ -266,7 +266,7 @@ def test_a_new_server_receives_earlier_revocations() -> None:
     enroll("server", "server")
 
     revoked = read_revocation_list(Path("server/crl.pem"), Path("ca/ca.pem").read_bytes())
-    assert [*revoked.dates] == [load_certificate(Path("site/cert.pem")).serial_number]
+    assert [*revoked.dates_by_serial] == [load_certificate(Path("site/cert.pem")).serial_number]
 
 
 def test_compares_fingerprints() -> None:

@@ -22,7 +22,7 @@ from comlad.attacks import ATTACKS
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates
-from comlad.runs import check_steps
+from comlad.runs import check_skipped_rounds
 from comlad_device._client import Client
 from comlad_device._diagnosis import Cause, Failure
 from comlad_device._downloads import FinalModelRequest
@@ -153,7 +153,7 @@ class Server(Program):
         )
         try:
             summary = await serve(self._prepared, options, self._observe, self._stop)
-            check_steps(summary)
+            check_skipped_rounds(summary)
         except RoundError as error:
             if is_alive():
                 self.log(f"exits with 1: {error}")

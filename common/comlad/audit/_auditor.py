@@ -151,7 +151,7 @@ class Auditor(RoundHook):
         audit: The audits of the last closed round.
         findings: All findings of the run, in the order in which they were applied.
         debts: The audits that wait for the state of a suspended device.
-        heterogeneous: The ids of the devices that get a tolerance for rounding errors. A networked
+        heterogeneous_ids: The devices that get a tolerance for rounding errors. A networked
             run adds devices as they join.
         generator: Returns the random generator that samples the replies of a round. A networked run
             replaces it with one that does not derive from the seed.
@@ -190,8 +190,8 @@ class Auditor(RoundHook):
         self.coordinator = coordinator
         self.start_round = start.round
         self.discarded_at_start = start.discarded  # the rounds that earlier rollbacks removed
-        self.heterogeneous = set(settings.heterogeneous or ())
-        self.verifier = Verifier(method, self.heterogeneous)
+        self.heterogeneous_ids = set(settings.heterogeneous or ())
+        self.verifier = Verifier(method, self.heterogeneous_ids)
         self.has_commitments = needs_commitments(method.state)
         self.generator = _seeded_generators(method.seed)
         self.shared_certificates: dict[int, Collection[int]] = {}
@@ -215,7 +215,7 @@ class Auditor(RoundHook):
 
     def _restore(self, saved: HookState) -> None:
         values, arrays = saved
-        self.heterogeneous.update(values.get("heterogeneous", ()))
+        self.heterogeneous_ids.update(values.get("heterogeneous", ()))
         self._last_model = arrays.get("last_model")
 
         committed = {}
@@ -350,7 +350,7 @@ class Auditor(RoundHook):
             "scale": self.scale,
             "findings": list(self.findings),
             "committed": committed,
-            "heterogeneous": sorted(self.heterogeneous),
+            "heterogeneous": sorted(self.heterogeneous_ids),
             "unaudited": unaudited,
         }
         return HookState(values, arrays)
@@ -367,12 +367,12 @@ class Auditor(RoundHook):
 
             device = finding.device
             next_round = finding.round + 1
-            if finding.out:
+            if finding.is_ban:
                 self.coordinator.handle(events.Banned(device, finding.description, next_round))
                 self.debts.close(device)
             self.coordinator.handle(events.Evicted(device, next_round))
             # A device can be suspended any number of times, so that must not extend the run.
-            if finding.kind != "unanswered" or finding.out:
+            if finding.kind != "unanswered" or finding.is_ban:
                 self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
 
     def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
@@ -434,7 +434,7 @@ class Auditor(RoundHook):
                 audit.verdicts[device] = debt.case, debt.verdict
                 self.debts.close(device)
         self._add_wrong_replies(audit)
-        own_bans = [finding for finding in self.findings[self._recorded_count :] if finding.out]
+        own_bans = [finding for finding in self.findings[self._recorded_count :] if finding.is_ban]
         for finding in own_bans:
             self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
         self._add_debts(audit)

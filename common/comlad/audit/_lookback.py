@@ -70,11 +70,11 @@ class Lookback(RoundHook):
 
         closed_round = auditor.audit.plan.round
         for finding in auditor.findings:
-            is_ban = finding.out
+            is_ban = finding.is_ban
             if finding.round == closed_round - 1 and not is_ban:
                 suspects.add(finding.device)
 
-        for device in suspects - auditor.heterogeneous:
+        for device in suspects - auditor.heterogeneous_ids:
             auditor.audit.lookbacks[device] = partial(self._first_wrong, device)
 
     def state(self) -> HookState:

@@ -117,7 +117,7 @@ class Rollback(RoundHook):
         """The bans and overdue debts from before the open round that no search has covered."""
         findings = []
         for finding in self._auditor.findings:
-            needs_search = finding.out or finding.kind == "overdue"
+            needs_search = finding.is_ban or finding.kind == "overdue"
             last_search_round = self._searched_in.get(finding.device, 0)
             if needs_search and last_search_round <= finding.round < self._before.round:
                 findings.append(finding)
@@ -133,7 +133,7 @@ class Rollback(RoundHook):
             return
 
         # A device that only owes a state may be honest, and may have recovered from crashes.
-        allows_recovery = not any(finding.out for finding in self._unsearched_findings())
+        allows_recovery = not any(finding.is_ban for finding in self._unsearched_findings())
         states: dict[int, HonestStates] = {device: {} for device in devices}
         recomputed_count = 0
         position = None

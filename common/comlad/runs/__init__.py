@@ -13,7 +13,7 @@ from comlad.runs._bytes import (
     MessageCounter,
     MessagePart,
     Traffic,
-    alike_streams,
+    group_by_message_size,
     readable_bytes,
 )
 from comlad.runs._metrics import (
@@ -29,7 +29,13 @@ from comlad.runs._metrics import (
     metrics_to_json,
     site_metrics,
 )
-from comlad.runs._reader import RunReader, check_steps, read_summary, reading, skipped_too_many
+from comlad.runs._reader import (
+    RunReader,
+    check_skipped_rounds,
+    read_summary,
+    skipped_too_many,
+    translate_read_errors,
+)
 from comlad.runs._records import (
     AuditRecord,
     Finding,
@@ -71,12 +77,12 @@ __all__ = [
     "SiteReport",
     "Totals",
     "Traffic",
-    "alike_streams",
-    "check_steps",
+    "check_skipped_rounds",
     "describe_audits",
     "describe_metrics",
     "device_table",
     "finite",
+    "group_by_message_size",
     "measure_replies",
     "metrics_from_json",
     "metrics_to_json",
@@ -85,8 +91,8 @@ __all__ = [
     "read_participation",
     "read_summary",
     "readable_bytes",
-    "reading",
     "site_metrics",
     "skipped_too_many",
     "staleness_advice",
+    "translate_read_errors",
 ]

@@ -265,7 +265,7 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
     return result
 
 
-def alike_streams(
+def group_by_message_size(
     streams: Sequence[_Stream], sizes: Sequence[Hashable]
 ) -> Sequence[Sequence[_Stream]]:
     """Group streams with equal message sizes for `add_message`; `sizes` is indexed by device."""

@@ -34,7 +34,7 @@ class RunReader:
         has ended, records omit `device_bytes`, which are slow to parse; the summary has their sums.
         """
         file = self.directory / "rounds.jsonl"
-        with reading(file), file.open("rb") as lines:
+        with translate_read_errors(file), file.open("rb") as lines:
             # The order matters: a run writes its last round, then its summary, and then unlocks.
             self._has_writer = _is_locked(file)
             previous_summary = self.summary
@@ -72,7 +72,7 @@ class RunReader:
     def _add_summary(self, summary: Mapping[str, Any], rounds_file: Path) -> None:
         """Complete the totals from summary.json, and check that no round is missing."""
         totals = self.totals
-        with reading(self.directory / "summary.json"):
+        with translate_read_errors(self.directory / "summary.json"):
             totals.device_bytes = summary["devices"]
             rounds = summary["rounds"]
             # Only the summary has the reports on the final model.
@@ -103,7 +103,7 @@ class RunReader:
             rows[latest["rounds"]].update(site_metrics(latest["metrics"]))
         return list(rows.values())
 
-    def ended(self) -> dict[str, Any]:
+    def final_summary(self) -> dict[str, Any]:
         """The contents of summary.json; raises ConfigError if the run has not ended."""
         if self.summary is None:
             message = f"{self.directory} has no final summary.json; wait until the run has ended"
@@ -123,7 +123,9 @@ class RunReader:
         if reason:
             has_diverged = self.totals.metrics.get("loss", 0.0) is None
             state = RunState.FAILED if has_diverged else RunState.STOPPED
-        return RunStatus.of(self.totals, name=name, rounds=rounds, state=state, reason=reason)
+        return RunStatus.from_totals(
+            self.totals, name=name, rounds=rounds, state=state, reason=reason
+        )
 
 
 def read_summary(directory: Path) -> dict[str, Any] | None:
@@ -147,7 +149,7 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
 
 
 def _parse_summary(file: Path) -> dict[str, Any] | None:
-    with reading(file):
+    with translate_read_errors(file):
         try:
             summary = dict(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
@@ -169,7 +171,7 @@ def skipped_too_many(summary: Mapping[str, Any]) -> bool:
     )
 
 
-def check_steps(summary: Mapping[str, Any]) -> None:
+def check_skipped_rounds(summary: Mapping[str, Any]) -> None:
     """Raise RoundError if a run skipped too many rounds. To studies, it is an ordinary result."""
     if not skipped_too_many(summary):
         return
@@ -203,7 +205,7 @@ def _max_skipped(summary: Mapping[str, Any]) -> float:
 
 
 @contextmanager
-def reading(path: Path) -> Iterator[None]:
+def translate_read_errors(path: Path) -> Iterator[None]:
     """Turn errors from reading or interpreting a result file into ConfigError."""
     try:
         yield

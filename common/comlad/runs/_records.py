@@ -58,12 +58,17 @@ class Finding(NamedTuple):
     # "key": the device shares its key with an excluded device.
     kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
     reason: str
-    out: bool = True  # the device is banned from the run as a result
+    out: bool = True  # the key of `is_ban` in result files
+
+    @property
+    def is_ban(self) -> bool:
+        """True if this finding bans the device from the run."""
+        return self.out
 
     @property
     def description(self) -> str:
         """The consequence, round and reason: "caught in round 7: its reply …"."""
-        if self.out:
+        if self.is_ban:
             verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
         else:
             verb = _WITHOUT_BAN.get(self.kind, "warned")

@@ -99,12 +99,12 @@ class RunStatus(NamedTuple):
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
 
     @classmethod
-    def of(
+    def from_totals(
         cls, totals: Totals, name: str, rounds: int, state: RunState, reason: str
     ) -> "RunStatus":
         """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
         findings = [Finding(**fields) for fields in totals.findings]
-        caught = {finding.device: finding.description for finding in findings if finding.out}
+        caught = {finding.device: finding.description for finding in findings if finding.is_ban}
         rollbacks = [RollbackRecord(**fields) for fields in totals.rollbacks]
         devices = [
             _device_status(totals, device, caught=caught.get(device, ""))

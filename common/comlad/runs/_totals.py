@@ -400,7 +400,7 @@ def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -
     events.sort(key=lambda event: event.round)
     sentences = [event.sentence for event in events]
 
-    unchecked = {finding.device for finding in findings if finding.out}
+    unchecked = {finding.device for finding in findings if finding.is_ban}
     for rollback in rollbacks:
         unchecked.difference_update(rollback.devices)
     if unchecked:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from comlad.compression import Buffer, encode_indices
 from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.rounds import RoundPlan
-from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, alike_streams
+from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, group_by_message_size
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import as_field, chunk_bounds, encode_chunk, total_size, varint_sizes
 
@@ -62,7 +62,7 @@ class Broadcast:
         self._plan = plan
         self.plan_id = plan.plan_id
         self.model_id = plan.plan_id
-        self.has_updates = plan.sent is not None
+        self.is_compressed = plan.sent is not None
         self._bases: list[int | None] = []  # the ids of the models that updates can start from
         if plan.sent is not None:
             self.model_id = plan.sent.id
@@ -173,14 +173,14 @@ class Broadcast:
     ) -> None:
         """Count the bytes that `messages` would send; `models` has each stream's model id."""
         by_model: dict[int | None, list[_Stream]] = {None: list(streams)}
-        if self._changes or self.has_updates:  # otherwise all streams get the whole model
+        if self._changes or self.is_compressed:  # otherwise all streams get the whole model
             by_model = defaultdict(list)
             for stream in streams:
                 by_model[models.get(stream)].append(stream)
 
         for model_id, group in by_model.items():
             # Streams whose messages have equal sizes need to be encoded only once.
-            for alike in alike_streams(group, self._device_sizes):
+            for alike in group_by_message_size(group, self._device_sizes):
                 for encoded in self._encode(self._shared_for(model_id), alike[0]):
                     size = total_size(encoded.pieces)
                     counter.add_message(Direction.DOWN, alike, size, encoded.payload, encoded.parts)

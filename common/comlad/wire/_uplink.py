@@ -18,7 +18,7 @@ from comlad.compression import Buffer, Payload
 from comlad.errors import MessageError, Status, describe_exception
 from comlad.method import Method
 from comlad.rounds import Assignment, Replies
-from comlad.runs import ByteCount, Direction, MessagePart, alike_streams
+from comlad.runs import ByteCount, Direction, MessagePart, group_by_message_size
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunks import Chunk, StrayError, Uploads, stray_reply_error, view_chunk
 from comlad.wire._control import encode_rejection, parse_request, report_bound
@@ -220,7 +220,7 @@ class Inbox:
 
         # Streams whose messages have equal sizes need to be encoded only once.
         senders: list[tuple[_Stream, int]] = []
-        for alike in alike_streams(streams, size_keys):
+        for alike in group_by_message_size(streams, size_keys):
             slot_sizes = [sizes[device] for device in alike[0]]
             parts = [part_size(slot, *size) for slot, size in enumerate(slot_sizes) if size]
             if any(part.payload_bytes > safe_bytes for part in parts):

@@ -235,10 +235,10 @@ def revocations(
     if not file.exists():
         write(certificates.RevocationList())
     previous = certificates.read_revocation_list(file, to_pem(authority.certificate))
-    caught = certificates.read_caught_keys(directory / SERVER.directory)
+    caught = certificates.read_audit_revocations(directory / SERVER.directory)
     dates = dict.fromkeys([*caught, *added], now)
-    dates.update(previous.dates)  # an earlier revocation keeps its date
-    if len(dates) > len(previous.dates):
+    dates.update(previous.dates_by_serial)  # an earlier revocation keeps its date
+    if len(dates) > len(previous.dates_by_serial):
         write(certificates.RevocationList(previous.number + 1, dates))
     return dates
 

@@ -19,7 +19,7 @@ from comlad.files import write_key_file, writing
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
-from comlad_server.certificates import check_dates
+from comlad_server.certificates import check_validity_period
 
 _CURVES = ("secp256r1", "secp384r1")
 _MIN_RSA_BITS = 2048
@@ -164,7 +164,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
         raise _refused(file, problem, "--install", "conflict")
     if load_key(key_file).public_key() != certificate.public_key():
         raise _refused(file, f"is for a different key than {key_file}", "--install", "mismatch")
-    check_dates(Keys(directory, ca=to_pem(ca), certificate=to_pem(certificate), key=b""))
+    check_validity_period(Keys(directory, ca=to_pem(ca), certificate=to_pem(certificate), key=b""))
 
     key_file.chmod(0o600)
     if crl is not None and not (directory / "crl.pem").exists():  # an existing list may be newer

@@ -86,7 +86,7 @@ def issue_revocation_list(
         .add_extension(x509.CRLNumber(revocations.number), critical=False)
         .add_extension(_key_identifier(signer), critical=False)
     )
-    for number, date in revocations.dates.items():
+    for number, date in revocations.dates_by_serial.items():
         revoked = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(date)
         builder = builder.add_revoked_certificate(revoked.build())
     return builder.sign(authority.key, hashes.SHA256())

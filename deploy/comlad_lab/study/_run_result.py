@@ -37,8 +37,8 @@ from comlad.runs import (
     finite,
     metrics_from_json,
     model_sha256,
-    reading,
     site_metrics,
+    translate_read_errors,
 )
 from comlad_lab.text import devices_in_a_round
 
@@ -472,8 +472,8 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     evaluations = Evaluations()
     for record in run.read():
         evaluations.add(record, run.totals)
-    with reading(directory / "summary.json"):
-        summary = run.ended()
+    with translate_read_errors(directory / "summary.json"):
+        summary = run.final_summary()
         return summary["experiment"], evaluations.result(summary)
 
 

@@ -22,7 +22,7 @@ from comlad.runs import (
     device_table,
     printable,
     read_summary,
-    reading,
+    translate_read_errors,
 )
 from comlad_lab.replay import replay_run
 from comlad_lab.tables import Table
@@ -61,7 +61,7 @@ def report(
     run = _wait_for_run(directory, wait)
     out = out or directory
     reasons = _count_reasons(run.read())
-    summary = run.ended()
+    summary = run.final_summary()
     status = run.status()
 
     is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
@@ -73,7 +73,7 @@ def report(
         replayed = replay_run(run, data)
         replay_text = str(replayed)
 
-    with reading(directory / "summary.json"):
+    with translate_read_errors(directory / "summary.json"):
         text = _format_report(summary, status, reasons, replay_text)
     write_file(out / "report.txt", text)
     dashboard = write_dashboard(directory, out=out)

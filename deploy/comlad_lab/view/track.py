@@ -16,7 +16,7 @@ from typing import Any, Literal
 from comlad.config import read_toml, require_packages
 from comlad.errors import ConfigError
 from comlad.process.portability import require_posix
-from comlad.runs import REPLY_KINDS, RunReader, read_summary, reading, site_metrics
+from comlad.runs import REPLY_KINDS, RunReader, read_summary, site_metrics, translate_read_errors
 from comlad_server.side_process import SideProcess, run_side_process
 
 logger = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None
 
 
 def _track_study(file: Path, kind: Kind) -> None:
-    with reading(file):
+    with translate_read_errors(file):
         study = json.loads(file.read_text("utf-8"))
         runs = [_read_study_run(study["name"], run, file) for run in study["runs"]]
     for run, evaluations in runs:

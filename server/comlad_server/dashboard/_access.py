@@ -93,7 +93,7 @@ class TlsKeys:
             if has_revocation_list:  # an older or deleted list must not lift a revocation
                 ca = read_keys(self._directory).ca
                 revocations = read_revocation_list(self._directory / "crl.pem", ca)
-                self._revoked.update(revocations.dates)
+                self._revoked.update(revocations.dates_by_serial)
         except (OSError, ConfigError):  # the files may be only partly replaced
             if not self._loaded_file_times:
                 raise

@@ -15,7 +15,7 @@ from comlad.config import read_fields
 from comlad.coordinator import Devices
 from comlad.files import write_file
 from comlad.rounds import byzantine_devices
-from comlad.runs import ReplyMeasures, RoundRecord, RunReader, reading, site_metrics
+from comlad.runs import ReplyMeasures, RoundRecord, RunReader, site_metrics, translate_read_errors
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10
@@ -98,7 +98,7 @@ class RunContents:
                 over the last 10 measured rounds, because a single round is mostly noise.
         """
         run = self._run
-        with reading(run.directory):
+        with translate_read_errors(run.directory):
             for record in run.read():
                 self._add(record)
             if not run.totals.rounds:

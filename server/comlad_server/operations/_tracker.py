@@ -81,7 +81,9 @@ class StatusTracker:
 
     def status(self) -> RunStatus:
         with self._lock:
-            status = RunStatus.of(self._totals, self._name, self._rounds, self._state, self._reason)
+            status = RunStatus.from_totals(
+                self._totals, self._name, self._rounds, self._state, self._reason
+            )
             return status._replace(
                 faults={**status.faults, **self._faults},
                 devices=tuple(self._with_connection(device) for device in status.devices),

@@ -127,7 +127,7 @@ def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caugh
 def test_goes_on_after_a_warning_in_the_last_round() -> None:
     simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": 1, "strikes": 2}))
 
-    assert [finding.out for finding in findings(simulation)] == [False, False, True, True]
+    assert [finding.is_ban for finding in findings(simulation)] == [False, False, True, True]
 
 
 def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
