@@ -29,7 +29,7 @@ from comlad.aggregation import (
     tolerated_count,
     trimmed_averages,
 )
-from comlad.config import Fraction, PositiveInt, Validated, invalid, require
+from comlad.config import Fraction, PositiveInt, Validated, invalid_value_error, require
 from comlad.errors import ConfigError, MessageError, RoundError
 from comlad.tensors import BUFFERS, is_buffer, total_size, views
 
@@ -463,7 +463,9 @@ def check_buffers(buffers: str) -> None:
     try:
         re.compile(buffers)
     except (re.error, TypeError) as error:
-        raise invalid("buffers", buffers, "must be a regular expression", str(error)) from error
+        raise invalid_value_error(
+            "buffers", buffers, "must be a regular expression", str(error)
+        ) from error
 
 
 def quoted(text: str) -> str:

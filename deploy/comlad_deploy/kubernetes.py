@@ -12,7 +12,7 @@ from typing import Any
 
 import tomli_w
 
-from comlad.config import is_reference, read_toml, require, unreadable, write_ids
+from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment_file, write_experiment
@@ -239,7 +239,7 @@ class _PodFiles:
                 raise ConfigError(f"{problem}; {fix} (docs/guides/kubernetes.md)")
             contents = path.read_bytes()
         except OSError as error:
-            raise unreadable(path, error) from error
+            raise unreadable_file_error(path, error) from error
 
         if self.copied.setdefault(path.name, contents) != contents:
             message = f"rename {path}: the experiment already has a different file with that name"
@@ -253,7 +253,7 @@ def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int]
     directory = shlex.quote(str(out))
     lines = [
         f"{out}: {devices.count} devices in the namespace {deployment.namespace}; "
-        f"Byzantine: {write_ids(byzantine) or 'none'}; quorum: {devices.quorum or 'not set'}",
+        f"Byzantine: {format_ids(byzantine) or 'none'}; quorum: {devices.quorum or 'not set'}",
         f"  comlad keys keys --devices {devices.count}",
         f"  kubectl apply -f {directory}/namespace.yaml",
         f"  sh {directory}/secrets.sh keys | kubectl apply --server-side -f -",

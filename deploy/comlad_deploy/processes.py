@@ -20,7 +20,7 @@ from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from comlad.config import require, write_ids
+from comlad.config import format_ids, require
 from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, PreparedRun, code_directories
@@ -250,7 +250,7 @@ class _Cluster:
             "COMLAD_CACHE": "none",
         }
         if not device.program:  # an external command cannot be given our options
-            variables["COMLAD_DEVICE"] = write_ids(device.ids)
+            variables["COMLAD_DEVICE"] = format_ids(device.ids)
             if self._keys is not None:
                 variables["COMLAD_KEYS"] = str(self._keys)
         return variables
@@ -382,7 +382,7 @@ def _raise_if_failed(reason: str | None) -> None:
 
 def _describe_devices(ids: Sequence[int]) -> str:
     noun = "devices" if len(ids) > 1 else "device"
-    return f"{noun} {write_ids(ids)}"
+    return f"{noun} {format_ids(ids)}"
 
 
 def _read_summary(directory: Path) -> dict[str, Any]:
@@ -436,7 +436,7 @@ def _device_command(
     prepared: PreparedRun, program: str, ids: tuple[int, ...], options: Sequence[str]
 ) -> _DeviceCommand:
     module = "comlad_device" if program == "comlad-device" else "comlad_device.byzantine"
-    arguments = module_command(module, "--device", write_ids(ids), *options)
+    arguments = module_command(module, "--device", format_ids(ids), *options)
 
     fleet = prepared.fleet
     if fleet is not None:

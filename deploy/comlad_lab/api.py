@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation
-from comlad.config import invalid, require, require_packages, unknown
+from comlad.config import invalid_value_error, require, require_packages, unknown_name_error
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
     PreparedRun,
@@ -270,7 +270,7 @@ class FinishedRun:
             figure.subplots_adjust(wspace=0.28)
             for number, name in enumerate(names, start=1):
                 if name not in self.metrics:
-                    raise unknown("metric", name, self.metrics)
+                    raise unknown_name_error("metric", name, self.metrics)
                 rounds = np.array([row["rounds"] for row in self._rows], float)
                 values = np.array([row.get(name) for row in self._rows], float)
                 is_finite = np.isfinite(values)  # rounds without an evaluation are NaN
@@ -388,9 +388,13 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
     registry = REGISTRIES.get(family)
     if registry is None:
         hint = 'pass a function as "./FILE.py:NAME"'
-        raise invalid(key, component, "must be a TOML-compatible value", hint, code="wrong-type")
+        raise invalid_value_error(
+            key, component, "must be a TOML-compatible value", hint, code="wrong-type"
+        )
     if isinstance(component, type) or not is_dataclass(component):
-        raise invalid(key, component, "must be a dict or a dataclass instance", code="wrong-type")
+        raise invalid_value_error(
+            key, component, "must be a dict or a dataclass instance", code="wrong-type"
+        )
 
     registry.admit(component)
     table = _to_toml_value(registry.write(component), is_inprocess)

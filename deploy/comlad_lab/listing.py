@@ -11,7 +11,7 @@ from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.attacks import ATTACKS
 from comlad.coding import CODINGS
 from comlad.compression import COMPRESSORS
-from comlad.config import Registry, unknown
+from comlad.config import Registry, unknown_name_error
 from comlad.errors import ConfigError
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import PRESETS
@@ -40,7 +40,7 @@ def list_components(family: str | None, *, as_json: bool) -> None:
     """Print the components of one family, such as "aggregators", or of all families."""
     known = [*REGISTRIES, "profiles"]
     if family is not None and family not in known:
-        raise unknown("family", family, known)
+        raise unknown_name_error("family", family, known)
 
     selected = known if family is None else [family]
     families = {}

@@ -9,7 +9,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.attacks import StatefulAttack
-from comlad.config import error_context, write_ids
+from comlad.config import error_context, format_ids
 from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment, with_device_data
 from comlad.runs import (
     Participation,
@@ -63,7 +63,7 @@ class ReplayResult:
         if self.decoding:
             parts.append(self.decoding)
         if self.changed_data:
-            ids = write_ids(self.changed_data)
+            ids = format_ids(self.changed_data)
             parts.append(f"the sample counts of devices {ids} have changed since the run")
         if self.limitation:
             parts.append(self.limitation)
@@ -191,10 +191,10 @@ def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
     differences = []
     only_recorded = sorted(set(recorded) - set(replayed))
     if only_recorded:
-        ids = write_ids(only_recorded)
+        ids = format_ids(only_recorded)
         differences.append(f"the replay decoded rounds {ids}, but the original run did not")
     only_replayed = sorted(set(replayed) - set(recorded))
     if only_replayed:
-        ids = write_ids(only_replayed)
+        ids = format_ids(only_replayed)
         differences.append(f"the original run decoded rounds {ids}, but the replay did not")
     return "; ".join(differences)

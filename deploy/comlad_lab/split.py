@@ -10,7 +10,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import load_references, read_fields, require, unknown, with_assignments
+from comlad.config import (
+    load_references,
+    read_fields,
+    require,
+    unknown_name_error,
+    with_assignments,
+)
 from comlad.datasets import SampleData, is_json_file, read_lines
 from comlad.errors import ConfigError
 from comlad.files import csv_text, write_file
@@ -107,7 +113,7 @@ def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_Sp
     table = with_assignments({}, assignments)
     for key in table:
         if key != "held_out":
-            raise unknown("key", key, ["held_out"])
+            raise unknown_name_error("key", key, ["held_out"])
     held_out_fraction = read_fields(SampleData, table).held_out_fraction
 
     lines = read_lines(data)

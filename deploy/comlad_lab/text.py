@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.privacy import describe_guarantee
 from comlad.runs import describe_audits, describe_metrics, printable, readable_bytes
 
@@ -107,7 +107,7 @@ def _result_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable
     if final := summary.get("final_model"):
         text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
         if final["missing"]:
-            text += f"; not confirmed: {write_ids(final['missing'])}"
+            text += f"; not confirmed: {format_ids(final['missing'])}"
         yield "sent", [text]
 
 
@@ -151,7 +151,7 @@ def _describe_mismatched_builds(builds: Mapping[str, str]) -> Iterator[str]:
         ids = sorted(int(device) for device in builds if builds[device] == build)
         noun = "devices" if len(ids) > 1 else "device"
         problem = f"floating-point results differ from the server's ({printable(build)})"
-        yield f"{noun} {write_ids(ids)}: {problem}"
+        yield f"{noun} {format_ids(ids)}: {problem}"
 
 
 def _describe_staleness(devices: Mapping[str, Any]) -> Iterator[str]:
@@ -196,7 +196,7 @@ def _describe_time_budget(summary: Mapping[str, Any]) -> Iterator[str]:
 
     others = sorted(int(device) for device in slow[_MAX_STRAGGLERS:])
     if others:
-        yield f"devices that also stopped early: {write_ids(others)}"
+        yield f"devices that also stopped early: {format_ids(others)}"
 
 
 def describe_scores(metrics: Mapping[str, Any], recall: Mapping[str, float]) -> list[str]:

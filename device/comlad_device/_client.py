@@ -16,7 +16,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
 from comlad.audit import CommittedStates, needs_commitments
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
@@ -343,7 +343,7 @@ class Client:
 
         claims = self._complete_claims(own_data.claims(welcome, arrays), welcome, group)
         await stream.write([encode_ready(claims)])
-        ids = write_ids(welcome.devices)
+        ids = format_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
 
         if columns_without_scales(

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from comlad.config import EXPIRY_WARNING_S, SERVER_NAME, Keys, read_keys, split_address
+from comlad.config import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys, split_address
 from comlad.errors import ConfigError
 from comlad_device._proxy import Proxy
 
@@ -50,7 +50,9 @@ class Failure(NamedTuple):
     reason: str
 
 
-def explain_failure(server: str, keys: Keys | None, proxy: Proxy | None = None) -> Failure | None:
+def explain_failure(
+    server: str, keys: TlsCredentials | None, proxy: Proxy | None = None
+) -> Failure | None:
     """Explain why connecting to HOST:PORT fails, or return None if it works.
 
     The call blocks, possibly for several seconds.
@@ -81,7 +83,7 @@ async def warn_before_expiry(directory: Path) -> None:
         await asyncio.sleep(_DAY_S)
 
 
-def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failure | None:
+def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None) -> Failure | None:
     """Try each IP address of the server, or of its proxy; None as soon as one works."""
     context = _tls_context(keys)
     host, port = split_address(server if proxy is None else proxy.address)
@@ -114,7 +116,9 @@ def _try_addresses(server: str, keys: Keys | None, proxy: Proxy | None) -> Failu
     return Failure(cause, ", ".join(failure.reason for failure in failures))
 
 
-def _try_handshake(connect: _Connect, context: ssl.SSLContext, keys: Keys | None) -> Failure | None:
+def _try_handshake(
+    connect: _Connect, context: ssl.SSLContext, keys: TlsCredentials | None
+) -> Failure | None:
     """Try a TLS handshake, and return why it fails or None if nothing is wrong."""
     try:
         # Try twice, because the server may have been shutting down during the first attempt.
@@ -144,7 +148,7 @@ def _explain_connection(error: OSError) -> Failure:
     return Failure(Cause.ROUTE, str(error))  # from a proxy
 
 
-def _tls_context(keys: Keys | None) -> ssl.SSLContext:
+def _tls_context(keys: TlsCredentials | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
     if keys is None:
@@ -193,7 +197,7 @@ def _server_period(connect: _Connect) -> str:
     return "valid for a different period"
 
 
-def _explain_own_certificate(keys: Keys | None) -> Failure:
+def _explain_own_certificate(keys: TlsCredentials | None) -> Failure:
     """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
         return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")

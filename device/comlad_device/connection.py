@@ -21,7 +21,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from comlad.config import SERVER_NAME, Keys, read_keys, split_address
+from comlad.config import SERVER_NAME, TlsCredentials, read_keys, split_address
 from comlad.errors import ConfigError
 from comlad.process import grpc_settings
 from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter
@@ -168,7 +168,7 @@ class Connector:
                 self._record(failure or _UNEXPLAINED)
             was_unexplained = failure is None
 
-    async def _attempt(self, keys: Keys | None) -> grpc.aio.Channel | None:
+    async def _attempt(self, keys: TlsCredentials | None) -> grpc.aio.Channel | None:
         """Try once to open a channel; None if it cannot connect."""
         target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
         if keys is None:

@@ -22,7 +22,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
-from comlad.config import SERVER, PeerIdentity, parse_identity, read_keys
+from comlad.config import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.process.tcp import Address, parse_peer
 from comlad.runs import Finding
@@ -65,7 +65,7 @@ class Peers:
     """Admits calls by their certificates; without `keys` (no TLS), all calls are admitted."""
 
     def __init__(self, keys: Path | None = None) -> None:
-        self._directory = None if keys is None else read_keys(keys, SERVER).directory
+        self._directory = None if keys is None else read_keys(keys, SERVER_IDENTITY).directory
         self._revoked = RevocationList()
         # Maps the serial number of each certificate that an audit revoked to the reason.
         self._revoked_by_audit: dict[int, str] = {}

@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from comlad.config import SERVER, Keys, is_loopback, read_keys
+from comlad.config import SERVER_IDENTITY, TlsCredentials, is_loopback, read_keys
 from comlad.datasets import columns_without_scales, is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import PreparedRun
@@ -78,7 +78,7 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
 
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
     """Load the credentials from a directory; they are reloaded when the files change."""
-    keys = read_keys(directory, SERVER)
+    keys = read_keys(directory, SERVER_IDENTITY)
     configuration = _checked_configuration(keys)
 
     path = keys.directory / "key.pem"
@@ -97,7 +97,7 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
 class CertificateReloader:
     """Picks up renewed certificates; gRPC calls `fetch` in a thread at every handshake."""
 
-    def __init__(self, keys: Keys) -> None:
+    def __init__(self, keys: TlsCredentials) -> None:
         self._directory = keys.directory
         self._loaded_file_times = file_times(self._directory, *_KEY_FILES)
 
@@ -117,8 +117,8 @@ class CertificateReloader:
         return configuration
 
 
-def _checked_configuration(keys: Keys) -> grpc.ServerCertificateConfiguration:
-    check_keys(keys, SERVER)
+def _checked_configuration(keys: TlsCredentials) -> grpc.ServerCertificateConfiguration:
+    check_keys(keys, SERVER_IDENTITY)
     check_validity_period(keys)
     return grpc.ssl_server_certificate_configuration([(keys.key, keys.certificate)], keys.ca)
 

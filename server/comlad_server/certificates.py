@@ -14,7 +14,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from comlad.config import SERVER, SERVER_NAME, Keys, PeerIdentity, read_keys
+from comlad.config import SERVER_IDENTITY, SERVER_NAME, PeerIdentity, TlsCredentials, read_keys
 from comlad.errors import ConfigError, ErrorCode
 from comlad.runs import translate_read_errors
 
@@ -33,7 +33,7 @@ class RevocationList(NamedTuple):
     dates_by_serial: Mapping[int, datetime] = {}
 
 
-def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
+def check_keys(keys: TlsCredentials, identity: PeerIdentity) -> x509.Certificate:
     """Check that the key, certificate and CA match each other and the identity.
 
     Returns:
@@ -56,7 +56,7 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     except (InvalidSignature, ValueError, TypeError) as error:
         raise _bad_file(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
 
-    expected = [identity.uri, SERVER_NAME] if identity == SERVER else [identity.uri]
+    expected = [identity.uri, SERVER_NAME] if identity == SERVER_IDENTITY else [identity.uri]
     names = _names(certificate)
     if names != expected:
         problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(expected)}"
@@ -64,7 +64,7 @@ def check_keys(keys: Keys, identity: PeerIdentity) -> x509.Certificate:
     return certificate
 
 
-def check_validity_period(keys: Keys) -> None:
+def check_validity_period(keys: TlsCredentials) -> None:
     """Raise ConfigError if the certificate or that of the CA is not valid now."""
     now = datetime.now(UTC)
     for path, certificate in _certificates(keys).items():
@@ -82,7 +82,7 @@ async def wait_for_clock(directory: Path) -> None:
     A host without a battery-backed clock boots with an old date, until it has synchronized.
     """
     for seconds in count():
-        keys = read_keys(directory, SERVER)
+        keys = read_keys(directory, SERVER_IDENTITY)
         now = datetime.now(UTC)
         path = keys.directory / "cert.pem"
         first = _load(path, keys.certificate).not_valid_before_utc
@@ -118,7 +118,7 @@ def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
     return RevocationList(number, dates)
 
 
-def expiry_dates(keys: Keys) -> dict[str, float]:
+def expiry_dates(keys: TlsCredentials) -> dict[str, float]:
     """The expiry times of the server and CA certificates, in Unix time."""
     ca, certificate = _certificates(keys).values()
     return {
@@ -136,7 +136,7 @@ def file_times(directory: Path, *names: str) -> FileTimes:
     return tuple(times.get(name) for name in names)
 
 
-def _certificates(keys: Keys) -> dict[Path, x509.Certificate]:
+def _certificates(keys: TlsCredentials) -> dict[Path, x509.Certificate]:
     """Map the paths of ca.pem and cert.pem, in this order, to their certificates."""
     files = {keys.directory / "ca.pem": keys.ca, keys.directory / "cert.pem": keys.certificate}
     return {path: _load(path, data) for path, data in files.items()}

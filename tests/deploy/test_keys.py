@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from expected_errors import raises
 
-from comlad.config import SERVER, WATCHER, PeerIdentity, read_keys
+from comlad.config import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
@@ -41,7 +41,7 @@ def test_creates_a_directory_for_each_member(tmp_path: Path) -> None:
     assert [key.directory.name for key in keys] == directories
     assert names_in(tmp_path / "keys") == sorted(["ca.key", "ca.pem", "crl.pem", *directories])
     for key in keys:
-        own = ["crl.pem"] if key.identity == SERVER else []
+        own = ["crl.pem"] if key.identity == SERVER_IDENTITY else []
         assert names_in(key.directory) == sorted(["ca.pem", "cert.pem", "key.pem", *own])
         check_keys(read_keys(key.directory), key.identity)
 
@@ -50,11 +50,11 @@ def test_creates_one_key_for_a_host_with_several_devices(tmp_path: Path) -> None
     keys = make_keys(tmp_path, 8, ["4-6", "0-2,7"])
 
     assert [key.identity for key in keys] == [
-        SERVER,
+        SERVER_IDENTITY,
         PeerIdentity.of_devices([0, 1, 2, 7]),
         PeerIdentity.of_devices([3]),
         PeerIdentity.of_devices([4, 5, 6]),
-        WATCHER,
+        WATCHER_IDENTITY,
     ]
 
 
@@ -202,7 +202,7 @@ def test_renews_a_key_whose_file_is_missing(tmp_path: Path) -> None:
 
     make_keys(tmp_path, 1, renew=True)
 
-    check_keys(read_keys(tmp_path / "server"), SERVER)
+    check_keys(read_keys(tmp_path / "server"), SERVER_IDENTITY)
 
 
 @pytest.mark.parametrize("name", ["thesis.tex", "device-0/key.pem"])

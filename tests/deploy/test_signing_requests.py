@@ -19,7 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from expected_errors import raises
 
-from comlad.config import SERVER, SERVER_NAME, WATCHER, PeerIdentity, read_keys
+from comlad.config import SERVER_IDENTITY, SERVER_NAME, WATCHER_IDENTITY, PeerIdentity, read_keys
 from comlad.errors import ErrorCode, MessageError
 from comlad_deploy.keys import manage_keys
 from comlad_deploy.keys._authority import make_keys
@@ -86,7 +86,11 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     ("holder", "identity"),
-    [("server", SERVER), ("watcher", WATCHER), ("7,0-1", PeerIdentity.of_devices([0, 1, 7]))],
+    [
+        ("server", SERVER_IDENTITY),
+        ("watcher", WATCHER_IDENTITY),
+        ("7,0-1", PeerIdentity.of_devices([0, 1, 7])),
+    ],
 )
 def test_issues_a_certificate_for_each_role(holder: str, identity: PeerIdentity) -> None:
     mask = os.umask(0)
@@ -140,7 +144,7 @@ def test_grpc_cannot_use_the_unsupported_keys(algorithm: str) -> None:
     ca = load_authority(Path("ca"))
     now = datetime.now(UTC)
     Path("site/cert.pem").write_bytes(
-        to_pem(issue_certificate(ca, key, WATCHER, now, timedelta(1)))
+        to_pem(issue_certificate(ca, key, WATCHER_IDENTITY, now, timedelta(1)))
     )
     shutil.copy("ca/ca.pem", "site")
 
@@ -253,7 +257,7 @@ def test_the_server_refuses_a_banned_key_with_a_renewed_certificate() -> None:
     enroll("site", "0")  # the CA does not know about the ban
 
     properties = {"x509_pem_cert": [Path("site/cert.pem").read_bytes()]}
-    properties["peer_uri"] = [WATCHER.uri.encode()]
+    properties["peer_uri"] = [WATCHER_IDENTITY.uri.encode()]
     context = cast(Any, SimpleNamespace(auth_context=lambda: properties, peer=lambda: ""))
     with pytest.raises(MessageError, match="revoked"):
         Peers(Path("server")).admitted(context, "watcher").__enter__()

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from expected_errors import raises
 
-from comlad.config import SERVER, read_keys
+from comlad.config import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import (
     Authority,
@@ -68,7 +68,7 @@ def test_names_the_dates_of_an_invalid_server_certificate(
 ) -> None:
     own = Path(shutil.copytree(keys / "server", tmp_path / "server"))
     authority = Authority(load_key(keys / "ca.key"), load_certificate(keys / "ca.pem"))
-    identity = SERVER
+    identity = SERVER_IDENTITY
     now = datetime.now(UTC)
     key = load_key(own / "key.pem").public_key()
     (own / "cert.pem").write_bytes(

@@ -27,7 +27,7 @@ from cluster import (
 from expected_errors import raises
 from loopback import loopback_server
 
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.rounds import process_groups
 from comlad_lab.run import Engine, RunSettings, run_prepared
@@ -82,10 +82,10 @@ def run_with_restarts(
     options = ("--resume", "--checkpoint-every", 15)
     closed = 0
     with ExitStack() as stack:
-        processes = stack.enter_context(devices(address, *map(write_ids, honest)))
+        processes = stack.enter_context(devices(address, *map(format_ids, honest)))
         attackers = devices(
             address,
-            *map(write_ids, byzantine),
+            *map(format_ids, byzantine),
             options=("--experiment", file),
             program="comlad_device.byzantine",
         )

@@ -15,7 +15,7 @@ from expected_errors import raises
 from loopback import loopback_server
 from samples import small
 
-from comlad.config import SERVER, read_keys
+from comlad.config import SERVER_IDENTITY, read_keys
 from comlad.errors import ConfigError, ErrorCode, RoundError
 from comlad.wire import transport_bound
 from comlad_deploy.keys._authority import make_keys
@@ -105,7 +105,7 @@ class TestCertificateReloader:
 
     def test_returns_renewed_keys_once(self, tmp_path: Path) -> None:
         make_keys(tmp_path, 1)
-        reloader = CertificateReloader(read_keys(tmp_path, SERVER))
+        reloader = CertificateReloader(read_keys(tmp_path, SERVER_IDENTITY))
 
         make_keys(tmp_path, 1, renew=True)
 
@@ -130,7 +130,7 @@ class TestCertificateReloader:
         assert incomplete is None
         assert [record.levelname for record in caplog.records] == ["WARNING"]
         assert reloader.fetch() is not None
-        check_keys(read_keys(old), SERVER)
+        check_keys(read_keys(old), SERVER_IDENTITY)
 
 
 class TestTransport:

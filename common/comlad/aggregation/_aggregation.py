@@ -32,7 +32,13 @@ from comlad.aggregation._protocol import (
 )
 from comlad.aggregation._reference import MERGED_VECTORS_MESSAGE
 from comlad.aggregation._subsets import MDA, SMEA
-from comlad.config import error_context, has_shortcut, invalid, replaces_only, require
+from comlad.config import (
+    can_use_shortcut,
+    error_context,
+    invalid_value_error,
+    overrides_without,
+    require,
+)
 from comlad.errors import ConfigError
 
 
@@ -56,7 +62,7 @@ class Aggregation:
             cls = type(component)
             # Plug-ins for earlier versions define `check` instead of `shortfall`. If such a class
             # inherits `shortfall`, its own `check` would be ignored silently, so reject it too.
-            if not hasattr(cls, "shortfall") or replaces_only(cls, "check", "shortfall"):
+            if not hasattr(cls, "shortfall") or overrides_without(cls, "check", "shortfall"):
                 raise ConfigError(
                     f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
                     "vectors are too few, or None; it replaces check(n, f)",
@@ -86,7 +92,9 @@ class Aggregation:
         before = settings.pop("before", [])
         if not (isinstance(before, list) and all(isinstance(entry, Mapping) for entry in before)):
             example = 'for example, before = [{ kind = "nnm" }]'
-            raise invalid("before", before, "must be a list of tables", example, code="wrong-type")
+            raise invalid_value_error(
+                "before", before, "must be a list of tables", example, code="wrong-type"
+            )
 
         with error_context("before"):
             preaggregators = tuple(PREAGGREGATORS.read(entry) for entry in before)
@@ -267,7 +275,7 @@ class Aggregation:
         if not self.before or is_tall(vectors):
             return False
         last_class = self.before[-1].__class__
-        return has_shortcut(last_class, method="__call__", shortcut="column_transform")
+        return can_use_shortcut(last_class, method="__call__", shortcut="column_transform")
 
     def _apply_rule(self, vectors: Vectors, context: Context) -> Floats:
         """Call the aggregator, which may be a plug-in, and check the shape of its result."""
@@ -333,7 +341,7 @@ class Aggregation:
 
         The reducer is None if the aggregator has none, or if the vectors are weighted.
         """
-        has_reducer = has_shortcut(
+        has_reducer = can_use_shortcut(
             self.rule.__class__, method="__call__", shortcut="column_reducer"
         )
         if context.weights is not None or not has_reducer:
@@ -424,7 +432,7 @@ def _weights_objection(component: Any) -> str | None:
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
 
     # A subclass that overrides `__call__` must declare `uses_weights` again.
-    is_declared = has_shortcut(component.__class__, method="__call__", shortcut="uses_weights")
+    is_declared = can_use_shortcut(component.__class__, method="__call__", shortcut="uses_weights")
     uses_weights = is_declared and component.uses_weights
     fix = "its class must use context.weights and set uses_weights = True"
     return None if uses_weights else fix

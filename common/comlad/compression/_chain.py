@@ -36,7 +36,7 @@ from comlad.compression._protocol import (
 )
 from comlad.compression._rice import mean_index_bits
 from comlad.compression._sparsity import BaseSparsifier, read_all_indices
-from comlad.config import error_context, invalid, require
+from comlad.config import error_context, invalid_value_error, require
 from comlad.errors import ConfigError
 
 _PRESERVED_WEAKEST_FIRST: tuple[Preserved, ...] = ("nothing", "equality", "linearity")
@@ -226,7 +226,7 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     require(0 < bits < inf, "bits", bits, "must be a positive number")
     first, *later_stages = chain_stages(compressor)
     if not isinstance(first, BaseSparsifier):
-        raise invalid("kind", _kind_of(first), "must be a sparsifier")
+        raise invalid_value_error("kind", _kind_of(first), "must be a sparsifier")
     value_stage = later_stages[0] if later_stages else Identity(first.dtype)
     # Without a mask from the server, the device chooses the coordinates and must send them.
     sends_indices = mask_scope(compressor) == "none"

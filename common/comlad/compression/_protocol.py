@@ -15,7 +15,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import replaces_only
+from comlad.config import overrides_without
 from comlad.errors import MessageError
 
 # Bytes, or a byte view of an array.
@@ -278,7 +278,7 @@ def is_batched(compressor: object, method: str) -> bool:
 @cache  # the server calls this for every reply
 def _has_batch_method(cls: type, method: str) -> bool:
     batch_method = f"{method}_batch"
-    return hasattr(cls, batch_method) and not replaces_only(cls, method, batch_method)
+    return hasattr(cls, batch_method) and not overrides_without(cls, method, batch_method)
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:

@@ -4,15 +4,21 @@ Read _fields.py first: it converts a TOML table to the dataclass that is its sch
 selects that dataclass by `kind`. _checks.py and _names.py build the error messages.
 """
 
-from comlad.config._arguments import check_address, is_loopback, parse_ids, split_address, write_ids
+from comlad.config._arguments import (
+    check_address,
+    format_ids,
+    is_loopback,
+    parse_ids,
+    split_address,
+)
 from comlad.config._checks import (
     NEEDS_PYTORCH,
     error_context,
-    invalid,
+    invalid_value_error,
     read_file,
     require,
     require_packages,
-    unreadable,
+    unreadable_file_error,
 )
 from comlad.config._fields import (
     FiniteFloat,
@@ -30,40 +36,39 @@ from comlad.config._fields import (
 )
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
-    SERVER,
+    SERVER_IDENTITY,
     SERVER_NAME,
-    WATCHER,
-    Keys,
+    WATCHER_IDENTITY,
     PeerIdentity,
+    TlsCredentials,
     key_directories,
     parse_identity,
     read_keys,
 )
-from comlad.config._names import OptionParser, unknown
+from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._plugin_files import (
     DEVICE_ID,
     import_root,
     is_reference,
-    load_announced_references,
     load_references,
+    load_server_references,
     loaded_function,
     referenced_files,
     source_digests,
     without_directories,
 )
-from comlad.config._registry import Registry, has_shortcut, replaces_only
+from comlad.config._registry import Registry, can_use_shortcut, overrides_without
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
     "DEVICE_ID",
     "EXPIRY_WARNING_S",
     "NEEDS_PYTORCH",
-    "SERVER",
+    "SERVER_IDENTITY",
     "SERVER_NAME",
-    "WATCHER",
+    "WATCHER_IDENTITY",
     "FiniteFloat",
     "Fraction",
-    "Keys",
     "MomentumFactor",
     "NonNegativeFloat",
     "NonNegativeInt",
@@ -74,19 +79,22 @@ __all__ = [
     "PositiveInt32",
     "Probability",
     "Registry",
+    "TlsCredentials",
     "Validated",
     "add_change_options",
+    "can_use_shortcut",
     "check_address",
     "error_context",
-    "has_shortcut",
+    "format_ids",
     "import_root",
-    "invalid",
+    "invalid_value_error",
     "is_loopback",
     "is_reference",
     "key_directories",
-    "load_announced_references",
     "load_references",
+    "load_server_references",
     "loaded_function",
+    "overrides_without",
     "parse_assignment",
     "parse_identity",
     "parse_ids",
@@ -95,15 +103,13 @@ __all__ = [
     "read_keys",
     "read_toml",
     "referenced_files",
-    "replaces_only",
     "require",
     "require_packages",
     "source_digests",
     "split_address",
-    "unknown",
-    "unreadable",
+    "unknown_name_error",
+    "unreadable_file_error",
     "with_assignments",
     "without_directories",
     "write_fields",
-    "write_ids",
 ]

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from ipaddress import ip_address
 from itertools import pairwise
 
-from comlad.config._checks import invalid, require
+from comlad.config._checks import invalid_value_error, require
 
 _MAX_IDS = 10**6
 _ID_LIMIT = 2**31  # exclusive
@@ -45,7 +45,7 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
         match = re.fullmatch(r"([0-9]{1,10})(?:-([0-9]{1,10}))?", part.strip())
         requirement = "must be a list of IDs such as 3 or 0,4-6"
         if not match:
-            raise invalid(option, text, requirement)
+            raise invalid_value_error(option, text, requirement)
         first = int(match[1])
         last = int(match[2]) if match[2] else first
         require(max(first, last) < _ID_LIMIT, option, text, requirement)
@@ -58,7 +58,7 @@ def parse_ranges(option: str, text: str) -> tuple[range, ...]:
     return tuple(ranges)
 
 
-def write_ids(ids: Iterable[int]) -> str:
+def format_ids(ids: Iterable[int]) -> str:
     """Return distinct IDs as sorted text that `parse_ids` accepts, such as "0,4-6"."""
     ranges: list[tuple[int, int]] = []
     for device in sorted(ids):
@@ -82,7 +82,7 @@ def check_address(option: str, address: str) -> None:
     is_bare_ipv6 = ":" in host and not _is_bracketed(host)
     if "/" in host or is_bare_ipv6:
         hint = "omit any URL scheme, and put an IPv6 address in brackets, as in [::1]:5757"
-        raise invalid(option, address, "must be HOST:PORT", hint)
+        raise invalid_value_error(option, address, "must be HOST:PORT", hint)
 
 
 def split_address(address: str) -> tuple[str, int]:

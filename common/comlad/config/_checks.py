@@ -15,7 +15,7 @@ NEEDS_PYTORCH = (
 )
 
 
-def invalid(
+def invalid_value_error(
     key: str, value: object, requirement: str, hint: str = "", *, code: ErrorCode = "invalid-value"
 ) -> ConfigError:
     """Build the error "[coding] load must be at least 1, but is 0; HINT".
@@ -42,9 +42,9 @@ def require(
     *,
     code: ErrorCode = "invalid-value",
 ) -> None:
-    """Raise ConfigError unless the condition holds; `invalid` documents the other arguments."""
+    """Raise the `invalid_value_error` with these arguments unless the condition holds."""
     if not condition:
-        raise invalid(key, value, requirement, hint, code=code)
+        raise invalid_value_error(key, value, requirement, hint, code=code)
 
 
 def require_packages(purpose: str, *modules: str, key: str = "") -> None:
@@ -69,7 +69,7 @@ def require_packages(purpose: str, *modules: str, key: str = "") -> None:
         raise ConfigError(message, key=key, code="not-installed")
 
 
-def unreadable(file: object, error: Exception) -> ConfigError:
+def unreadable_file_error(file: object, error: Exception) -> ConfigError:
     """Build the ConfigError for a file that could not be read because of `error`."""
     if isinstance(error, FileNotFoundError):
         return ConfigError(f"{file} does not exist", code="unreadable")
@@ -82,7 +82,7 @@ def read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except (OSError, ValueError) as error:  # ValueError: a null character in the path
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
 
 
 @contextmanager

@@ -27,8 +27,8 @@ from typing import (
     get_type_hints,
 )
 
-from comlad.config._checks import error_context, invalid, require
-from comlad.config._names import check_renamed_value, unknown
+from comlad.config._checks import error_context, invalid_value_error, require
+from comlad.config._names import check_renamed_value, unknown_name_error
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ def read_fields(
     schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
     for key in table:
         if key not in schema:
-            raise unknown("key", key, known=[*schema, *also], table=name)
+            raise unknown_name_error("key", key, known=[*schema, *also], table=name)
 
     for key, field in schema.items():
         is_required = field.default is MISSING and field.default_factory is MISSING
@@ -131,14 +131,14 @@ def _convert(key: str, value: object, hint: Any) -> Any:
             return from_table(value) if from_table else read_fields(hint, value)
     elif isinstance(value, hint) and (hint is bool or not is_bool):
         return value
-    raise invalid(key, value, f"must be {_describe(hint)}", code="wrong-type")
+    raise invalid_value_error(key, value, f"must be {_describe(hint)}", code="wrong-type")
 
 
 def _to_float(key: str, value: int) -> float:
     try:
         return float(value)
     except OverflowError as error:
-        raise invalid(key, value, "must be a number below 10^308") from error
+        raise invalid_value_error(key, value, "must be a number below 10^308") from error
 
 
 def _reads_nested_table(hint: Any, value: object) -> bool:

@@ -21,8 +21,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from comlad.config._arguments import parse_ranges, write_ids
-from comlad.config._checks import error_context, invalid, read_file, unreadable
+from comlad.config._arguments import format_ids, parse_ranges
+from comlad.config._checks import (
+    error_context,
+    invalid_value_error,
+    read_file,
+    unreadable_file_error,
+)
 from comlad.errors import ConfigError
 
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
@@ -53,7 +58,7 @@ class PeerIdentity:
     @classmethod
     def of_devices(cls, ids: Iterable[int]) -> "PeerIdentity":
         """Return the identity of a host that runs the devices with these distinct IDs."""
-        return cls("devices", parse_ranges("devices", write_ids(ids)))
+        return cls("devices", parse_ranges("devices", format_ids(ids)))
 
     @property
     def uri(self) -> str:
@@ -114,24 +119,28 @@ class PeerIdentity:
         return ",".join(parts)
 
 
-SERVER = PeerIdentity("server")
-WATCHER = PeerIdentity("watcher")
+SERVER_IDENTITY = PeerIdentity("server")
+WATCHER_IDENTITY = PeerIdentity("watcher")
 
 
 def parse_identity(uri: str) -> PeerIdentity:
     """Parse the URI in a certificate; raises ConfigError if it is not a comlad identity."""
-    for identity in (SERVER, WATCHER):
+    for identity in (SERVER_IDENTITY, WATCHER_IDENTITY):
         if uri == identity.uri:
             return identity
     prefix = _URI_PREFIX + _DEVICES_PREFIX
     if not uri.startswith(prefix):
-        raise invalid("name", uri[:100], f"must be {prefix}IDS, {SERVER.uri} or {WATCHER.uri}")
+        raise invalid_value_error(
+            "name",
+            uri[:100],
+            f"must be {prefix}IDS, {SERVER_IDENTITY.uri} or {WATCHER_IDENTITY.uri}",
+        )
     ranges = parse_ranges("name", uri.removeprefix(prefix))
     return PeerIdentity("devices", tuple(sorted(ranges, key=lambda ids: ids.start)))
 
 
 @dataclass(frozen=True, slots=True)
-class Keys:
+class TlsCredentials:
     """The PEM credentials of a TLS peer: the CA's certificate, its own, and its private key."""
 
     directory: Path
@@ -140,7 +149,7 @@ class Keys:
     key: bytes = field(repr=False)
 
 
-def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
+def read_keys(directory: Path, identity: PeerIdentity | None = None) -> TlsCredentials:
     """Read a peer's credentials from a --keys directory.
 
     Args:
@@ -156,9 +165,9 @@ def read_keys(directory: Path, identity: PeerIdentity | None = None) -> Keys:
             has_certificate = (directory / "cert.pem").exists()
             source = directory if has_certificate else _find_subdirectory(directory, identity)
         except OSError as error:
-            raise unreadable(directory, error) from error
+            raise unreadable_file_error(directory, error) from error
 
-        return Keys(
+        return TlsCredentials(
             directory=source,
             ca=_read_pem(source / "ca.pem"),
             certificate=_read_pem(source / "cert.pem"),

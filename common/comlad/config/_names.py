@@ -25,7 +25,7 @@ _Alias = Mapping[str, Any]
 _ALIAS_CUTOFF = 0.8
 
 
-def unknown(
+def unknown_name_error(
     what: str, name: str, known: Iterable[str], table: str = "", settings: Settings = None
 ) -> ConfigError:
     """Build the error for an unknown name, with a suggestion.
@@ -92,13 +92,13 @@ class OptionParser(ArgumentParser):
             option, _, _ = word.partition("=")
             is_known = any(name.startswith(option) for name in known)  # it may be abbreviated
             if re.fullmatch(r"--\S+", option) and not is_known:
-                self.error(str(unknown("option", option, known, settings=self.settings)))
+                self.error(str(unknown_name_error("option", option, known, settings=self.settings)))
         return super().parse_known_args(args, namespace)
 
     def _check_value(self, action: Action, value: Any) -> None:
         commands = action.choices or ()
         if action.nargs == PARSER and value not in commands:
-            self.error(str(unknown("command", value, commands)))
+            self.error(str(unknown_name_error("command", value, commands)))
         super()._check_value(action, value)
 
 
@@ -117,7 +117,7 @@ def _advice_by_alias(
 ) -> dict[str, str]:
     """Map each normalized alias to the advice that ends its error message.
 
-    `unknown` documents the arguments.
+    `unknown_name_error` documents the arguments.
     """
     aliases = _read_aliases()
     advice: dict[str, str] = {}
@@ -157,7 +157,7 @@ def _key_advice(
     """Map each normalized alias of an experiment key to the advice that ends its error message.
 
     A replacement that is valid at the place of the error takes precedence over a replacement in a
-    different table. `unknown` documents the keyword arguments.
+    different table. `unknown_name_error` documents the keyword arguments.
     """
     advice: dict[str, str] = {}
     for alias in aliases:

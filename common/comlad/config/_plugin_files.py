@@ -4,7 +4,7 @@ The key `kind` references a component class ("./my_attack.py:Mirror"), and any o
 a function (`model = "./nets.py:cnn"`).
 
 Only two public functions execute files. `load_references` loads the files that a local experiment
-file or an option names. `load_announced_references` loads the files that a server announces by name
+file or an option names. `load_server_references` loads the files that a server announces by name
 and SHA-256, and it searches only the --code directories. The lookup functions never execute a file,
 so a network message cannot make a process run code that its user did not provide.
 
@@ -29,8 +29,14 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from comlad.config._checks import NEEDS_PYTORCH, error_context, invalid, read_file, require
-from comlad.config._names import unknown
+from comlad.config._checks import (
+    NEEDS_PYTORCH,
+    error_context,
+    invalid_value_error,
+    read_file,
+    require,
+)
+from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
 
@@ -147,7 +153,7 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
     return _replace_references(tables, relative), digests
 
 
-def load_announced_references(
+def load_server_references(
     tables: Any, digests: Mapping[str, bytes], directories: Sequence[Path]
 ) -> Any:
     """Load the references that a server sent, from this host's own copies of the files.
@@ -221,7 +227,7 @@ def _split(key: str, reference: str) -> tuple[str, str]:
     path, _, name = reference.rpartition(":")
     if not path.endswith(".py") or not name:
         form = "FILE.py:CLASS" if key == "kind" else "FILE.py:FUNCTION"
-        raise invalid(key, reference, f"must have the form {form}")
+        raise invalid_value_error(key, reference, f"must have the form {form}")
     return path, name
 
 
@@ -288,7 +294,7 @@ def _checked_member(key: str, path: Path, name: str) -> Any:
         for member_name, member in members.items():
             if is_suitable(member) and getmodule(member) is module:
                 choices.append(member_name)
-        raise ConfigError(f"{path}: {unknown(what, name, choices)}", code="unknown-name")
+        raise ConfigError(f"{path}: {unknown_name_error(what, name, choices)}", code="unknown-name")
     if not is_suitable(members[name]):
         raise ConfigError(f"{name} in {path} is not a {what}", code="wrong-type")
     return members[name]

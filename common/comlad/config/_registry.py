@@ -16,9 +16,9 @@ from inspect import get_annotations, signature
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from comlad.config._checks import error_context, invalid
+from comlad.config._checks import error_context, invalid_value_error
 from comlad.config._fields import read_fields, write_fields
-from comlad.config._names import unknown
+from comlad.config._names import unknown_name_error
 from comlad.config._plugin_files import is_reference, loaded_class, reference_of
 from comlad.errors import ConfigError
 
@@ -74,7 +74,7 @@ class Registry(Generic[T]):
 
         entries = self._entry_points()
         if kind not in entries:
-            raise unknown(self.family.removesuffix("s"), kind, [*self.builtin, *entries])
+            raise unknown_name_error(self.family.removesuffix("s"), kind, [*self.builtin, *entries])
         try:
             component = entries[kind].load()
         except Exception as error:
@@ -97,7 +97,7 @@ class Registry(Generic[T]):
             hint = f"choose from {', '.join(self.kinds())}"
             if "kind" not in table:
                 raise ConfigError(f"kind is missing; {hint}", key="kind", code="missing")
-            raise invalid("kind", kind, "must be a string", hint, code="wrong-type")
+            raise invalid_value_error("kind", kind, "must be a string", hint, code="wrong-type")
 
         parameters = {key: value for key, value in table.items() if key != "kind"}
         component = self.lookup(kind)
@@ -179,7 +179,7 @@ class Registry(Generic[T]):
 
 
 @cache
-def has_shortcut(component: type, method: str, shortcut: str) -> bool:
+def can_use_shortcut(component: type, method: str, shortcut: str) -> bool:
     """Return True if a caller may use the method named `shortcut` in place of `method`.
 
     A shortcut is an optional faster version of a method. It may be used only if the same class
@@ -193,7 +193,7 @@ def has_shortcut(component: type, method: str, shortcut: str) -> bool:
     return False
 
 
-def replaces_only(component: type, method: str, other: str) -> bool:
+def overrides_without(component: type, method: str, other: str) -> bool:
     """Return True if a subclass overrides `method` but inherits the related method `other`."""
     is_overridden = False
     for base in component.__mro__:

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from comlad.config import DEVICE_ID, invalid, load_references, require
+from comlad.config import DEVICE_ID, invalid_value_error, load_references, require
 from comlad.datasets._data import Arrays, Data
 from comlad.datasets._encoding import Encoding, Scales
 from comlad.datasets._plausibility import FAR, class_warnings, column_warnings, far_columns
@@ -54,7 +54,7 @@ def read_device_samples(
     """
     if len(devices) > 1 and DEVICE_ID not in source:
         hint = "each device of the process needs its own data"
-        raise invalid("--data", source, f"must contain {DEVICE_ID}", hint)
+        raise invalid_value_error("--data", source, f"must contain {DEVICE_ID}", hint)
 
     encoding = described_encoding(problem)
     read = problem.read_privately if private else problem.read_source

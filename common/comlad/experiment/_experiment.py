@@ -10,7 +10,7 @@ from comlad.attacks import Attack, ChecksDevices
 from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
-from comlad.config import error_context, invalid, require
+from comlad.config import error_context, invalid_value_error, require
 from comlad.coordinator import Devices
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
@@ -248,7 +248,7 @@ class Experiment:
             self.weighting({}).check(aggregator, key)
         elif devices.tolerate and not devices.tolerated:
             hint = f"this fraction of {devices.count} devices rounds down to 0"
-            raise invalid(key, devices.tolerate, "must cover at least one device", hint)
+            raise invalid_value_error(key, devices.tolerate, "must cover at least one device", hint)
 
         with error_context("[aggregator]"):
             aggregator.check_run(devices.aggregated, devices.tolerated_per_round)
@@ -265,7 +265,7 @@ class Experiment:
             if devices.tolerated > correctable:
                 requirement = f"must be at most {correctable} for this gradient code"
                 hint = "increase coding.load to correct more Byzantine devices"
-                raise invalid(key, devices.tolerated, requirement, hint)
+                raise invalid_value_error(key, devices.tolerated, requirement, hint)
 
     def _check_cache_size(self) -> None:
         """Raise ConfigError if asynchronous rounds cache too few updates for the aggregator."""
@@ -275,4 +275,6 @@ class Experiment:
         if cached <= 2 * f or self.aggregator.shortfall(min(cached, devices.count), f):
             requirement = f"must be larger, because at most {cached} updates would be cached"
             hint = f"the aggregator needs more to withstand {f} attackers"
-            raise invalid("[devices] max_staleness", devices.max_staleness, requirement, hint)
+            raise invalid_value_error(
+                "[devices] max_staleness", devices.max_staleness, requirement, hint
+            )

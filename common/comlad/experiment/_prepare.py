@@ -21,7 +21,7 @@ from comlad.compression import (
     matches_its_bytes,
     preserved_structure,
 )
-from comlad.config import error_context, invalid, replaces_only, unknown
+from comlad.config import error_context, invalid_value_error, overrides_without, unknown_name_error
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import (
@@ -135,7 +135,7 @@ def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:
     metrics = prepared.evaluate(prepared.initial_model(), buffers=buffers)
     if name not in metrics:
         with error_context("[evaluation]"):
-            raise unknown("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
+            raise unknown_name_error("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
 
 
 def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
@@ -199,13 +199,15 @@ def _check_linear(compressor: Compressor, parts: int) -> None:
         hint = (
             'use identity or random-sparsification with index = "common", both with dtype float64'
         )
-        raise invalid("kind", _kinds(compressor), requirement, hint, code="conflict")
+        raise invalid_value_error("kind", _kinds(compressor), requirement, hint, code="conflict")
 
     if not isinstance(compressor, SupportsMask) or compressor.mask_scope != "round":
         return
     if compressor.parts != parts:
         hint = "real and imaginary parts must be kept together"
-        raise invalid("parts", compressor.parts, f"must be {parts}", hint, code="conflict")
+        raise invalid_value_error(
+            "parts", compressor.parts, f"must be {parts}", hint, code="conflict"
+        )
 
 
 def _check_custom_components(experiment: Experiment, objective: Objective) -> None:
@@ -235,7 +237,7 @@ def _require_both(component: object, method: str, used: str, when: str = "in mos
     The run calls `used` in place of `method`, so the override would be silently ignored. `when`
     tells the user in which runs that happens.
     """
-    if replaces_only(type(component), method, used):
+    if overrides_without(type(component), method, used):
         message = f"{type(component).__name__} overrides {method} but not {used}, which is called"
         raise ConfigError(f"{message} instead {when}; override both", code="missing")
 

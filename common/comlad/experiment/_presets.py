@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
-from comlad.config import Registry, error_context, invalid, require
+from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.coordinator import Devices
 from comlad.datasets import SampleData
 from comlad.errors import ConfigError
@@ -138,7 +138,7 @@ class SparseLoCo:
         min_chunk = ceil(1 / stages[0]["keep"])
         if self.chunk < min_chunk:
             hint = f"a smaller chunk keeps no value at {self.bits_per_parameter} bits per parameter"
-            raise invalid("chunk", self.chunk, f"must be at least {min_chunk}", hint)
+            raise invalid_value_error("chunk", self.chunk, f"must be at least {min_chunk}", hint)
 
         clipping = {"kind": "clipping", "limit": "median"}
         method = {

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from comlad.coding import DecodableCoding
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.coordinator import Devices
 from comlad.errors import listed
 from comlad.estimators import Vector
@@ -252,4 +252,4 @@ def _describe_usage(devices: list[int], totals: Totals) -> str:
     steps = totals.rounds - totals.skipped
     if len(devices) == 1:
         return f"device {devices[0]} counted in {most} of {steps} rounds"
-    return f"devices {write_ids(devices)} counted in at most {most} of {steps} rounds"
+    return f"devices {format_ids(devices)} counted in at most {most} of {steps} rounds"

@@ -19,7 +19,7 @@ from comlad.config import (
     Registry,
     error_context,
     import_root,
-    invalid,
+    invalid_value_error,
     load_references,
     parse_assignment,
     read_fields,
@@ -435,7 +435,7 @@ def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
         else:
             main_key = "kind"
         hint = f"set {name}.{main_key} instead"
-        raise invalid(name, table, "must be a table", hint, code="wrong-type")
+        raise invalid_value_error(name, table, "must be a table", hint, code="wrong-type")
 
     with error_context(f"[{name}]"):
         return load_references(table, directory)

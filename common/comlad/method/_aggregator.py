@@ -37,7 +37,7 @@ from comlad.compression import (
     chain_stages,
     mask_scope,
 )
-from comlad.config import has_shortcut
+from comlad.config import can_use_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
 from comlad.process.memory import recycled, reserve, spooled
@@ -215,7 +215,7 @@ def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, widt
         return False
     if sparsifier.kept_count(width) > _MAX_DENSITY * width:
         return False
-    return has_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
+    return can_use_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
 
 
 def _distances(vectors: Any, aggregate: Vector) -> Sequence[float]:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from comlad.coding import Coding
 from comlad.compression import Payload
-from comlad.config import has_shortcut
+from comlad.config import can_use_shortcut
 from comlad.estimators import LAST_MODEL, Estimator, LocalGradient, StateVectors, Vector
 from comlad.method._extras import ExtraFields
 from comlad.method._local_steps import Local, LocalTraining, map_rows
@@ -126,8 +126,8 @@ class LocalUpdate:
             and self.objective.dimension >= _MIN_LAZY_DIMENSION
             and self.minibatches.size is None
             and not len(self.objective.initial_buffers())
-            and has_shortcut(type(self.objective), "gradients", "gradients_at")
-            and has_shortcut(type(self.coding), "encode", "coordinate_wise")
+            and can_use_shortcut(type(self.objective), "gradients", "gradients_at")
+            and can_use_shortcut(type(self.coding), "encode", "coordinate_wise")
         )
         if not can_defer:
             return self

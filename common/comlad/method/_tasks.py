@@ -8,7 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import PositiveInt32, Validated, invalid
+from comlad.config import PositiveInt32, Validated, invalid_value_error
 from comlad.estimators import Vector
 from comlad.method._extras import NO_EXTRAS, Extras
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
@@ -52,7 +52,7 @@ class Sampling(Validated):
             return 1.0
         if not isinstance(objective, FiniteSumObjective) or not objective.sizes.min():
             hint = "minibatches require a problem with samples in every subset"
-            raise invalid("batch_size", size, "must not be set", hint, code="conflict")
+            raise invalid_value_error("batch_size", size, "must not be set", hint, code="conflict")
         return float(np.minimum(objective.sizes, size).sum() / objective.sizes.sum())
 
 

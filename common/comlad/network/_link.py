@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from comlad.config import invalid, read_file, require
+from comlad.config import invalid_value_error, read_file, require
 from comlad.errors import ConfigError
 
 PACKET_BYTES = 1500  # the MTU, and the bytes that each line of a trace file can deliver
@@ -42,7 +42,9 @@ class Rate:
             bits_per_s = round(float(number) * _UNITS[unit])
             if _UNITS["kbit"] <= bits_per_s <= 100 * _UNITS["gbit"]:
                 return cls(bits_per_s / 8)
-        raise invalid(key, text, 'must be a rate from "1kbit" to "100gbit", or "unlimited"')
+        raise invalid_value_error(
+            key, text, 'must be a rate from "1kbit" to "100gbit", or "unlimited"'
+        )
 
     def between(self, start: float, end: float) -> float:
         """The bytes that can be sent between two times."""

@@ -13,12 +13,12 @@ from comlad.config import (
     Probability,
     Validated,
     error_context,
-    invalid,
+    format_ids,
+    invalid_value_error,
     parse_ids,
     read_fields,
     require,
     write_fields,
-    write_ids,
 )
 from comlad.errors import ConfigError
 from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
@@ -213,7 +213,7 @@ class Network(_LinkKeys):
         )
         if not are_tables:
             requirement = "must contain named tables, such as [network.groups.phones]"
-            raise invalid("groups", group_tables, requirement, code="wrong-type")
+            raise invalid_value_error("groups", group_tables, requirement, code="wrong-type")
 
         groups = {}
         for name, group in group_tables.items():
@@ -239,7 +239,7 @@ class Network(_LinkKeys):
                 require(max(ids) < count, "devices", group.devices, f"must be IDs below {count}")
                 if shared := owners.keys() & ids:
                     message = f"overlaps with groups.{owners[min(shared)]}"
-                    fix = f"put each of the devices {write_ids(shared)} in only one group"
+                    fix = f"put each of the devices {format_ids(shared)} in only one group"
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
 
@@ -376,7 +376,9 @@ def _read(cls: type[T], table: Mapping[str, object], directory: PurePath | None 
     for key in ("uplink", "downlink", "egress", "ingress"):
         capacity = table.get(key)
         if isinstance(capacity, int | float):
-            raise invalid(key, capacity, 'must have a unit, as in "10mbit"', code="wrong-type")
+            raise invalid_value_error(
+                key, capacity, 'must have a unit, as in "10mbit"', code="wrong-type"
+            )
         if isinstance(capacity, Mapping) and isinstance(capacity.get("trace"), str):
             path = Path(directory or "", capacity["trace"]).absolute()
             resolved[key] = {**capacity, "trace": str(path)}

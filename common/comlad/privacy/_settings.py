@@ -13,7 +13,7 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
-from comlad.config import replaces_only, require
+from comlad.config import overrides_without, require
 from comlad.datasets import columns_without_scales, is_on_devices
 from comlad.errors import ConfigError
 from comlad.privacy._mechanism import MAX_EPSILON, MIN_DELTA, SimulatedMechanism, epsilon_of, mu_of
@@ -232,7 +232,7 @@ def _clips_each_record(objective: Objective, kind: str) -> bool:
     if is_inherited:
         return False
     # A subclass that changes `gradients` must also change `clipped_gradients` to match.
-    return not replaces_only(type(objective), "gradients", "clipped_gradients")
+    return not overrides_without(type(objective), "gradients", "clipped_gradients")
 
 
 def check_guarantee(

@@ -19,7 +19,7 @@ from os.path import isdir
 from pathlib import Path, PurePath
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from comlad.config import PositiveFloat, Validated, is_reference, require, unreadable
+from comlad.config import PositiveFloat, Validated, is_reference, require, unreadable_file_error
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, importing_extra, setting_error
 
@@ -274,7 +274,7 @@ def _files_digest(directories: Mapping[str, Path]) -> str:
                 digest.update(path.name.encode())
                 digest.update(_contents_digest(path, status.st_size, status.st_ctime_ns))
             except OSError as error:
-                raise unreadable(path, error) from error
+                raise unreadable_file_error(path, error) from error
     return digest.hexdigest()
 
 

@@ -13,7 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from comlad.config import PositiveInt, Validated, error_context, require, unknown, write_fields
+from comlad.config import (
+    PositiveInt,
+    Validated,
+    error_context,
+    require,
+    unknown_name_error,
+    write_fields,
+)
 from comlad.datasets import IGNORED, PADDING, Encoding
 from comlad.errors import ConfigError, listed
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
@@ -232,7 +239,7 @@ class Trigger(Validated):
             elif column in names:
                 indices.append(names.index(column))
             else:
-                error = unknown("column", column, names)
+                error = unknown_name_error("column", column, names)
                 error.key = "columns"
                 raise error
         return indices

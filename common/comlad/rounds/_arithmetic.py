@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_info
 
 from comlad.coding import possible_subsets
-from comlad.config import has_shortcut
+from comlad.config import can_use_shortcut
 from comlad.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.method import LocalUpdate
 from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
@@ -80,7 +80,7 @@ class ArithmeticProbe:
             sampled = cast("FiniteSumObjective", objective)
             first_samples = np.arange(min(batch_size, sampled.sizes[subset]))
             return sampled.sampled_gradients(model, subsets, [first_samples])
-        if len(model) > _MAX_DISTINCT_VALUES and has_shortcut(
+        if len(model) > _MAX_DISTINCT_VALUES and can_use_shortcut(
             type(objective), "gradients", "gradients_at"
         ):
             partial = cast("PartialObjective", objective)

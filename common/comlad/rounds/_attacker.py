@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
 from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
-from comlad.config import has_shortcut
+from comlad.config import can_use_shortcut
 from comlad.coordinator import draw_participants
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
@@ -80,7 +80,7 @@ def _is_data_independent(method: DeviceMethod) -> bool:
     # Sparsifiers that only define `draw_indices` inherit the same `compress` as `RoundRobin`.
     if hasattr(stage_type, "draw_indices") and stage_type.compress is RoundRobin.compress:
         return True
-    return has_shortcut(stage_type, "compress", "draw_indices")
+    return can_use_shortcut(stage_type, "compress", "draw_indices")
 
 
 def is_omniscient(group: DeviceGroup) -> bool:
@@ -137,7 +137,7 @@ class _Attacker:
         self.has_state = isinstance(attack, StatefulAttack)
         self.poisons_data = isinstance(attack, PoisonsData)
         self.factor: float | None = None  # set if the attack only scales a device's own vector
-        scales = has_shortcut(type(attack), "__call__", "own_factor")
+        scales = can_use_shortcut(type(attack), "__call__", "own_factor")
         if scales and not (self.has_state or self.poisons_data):
             self.factor = getattr(attack, "own_factor", None)
         # The clean and the poisoned objective, by the extra arguments of `PoisonsData.poisoned`.

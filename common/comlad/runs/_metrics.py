@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import trimmed_averages
-from comlad.config import PositiveInt, Validated, invalid, require
+from comlad.config import PositiveInt, Validated, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import Data, Objective, Problem, Trigger
@@ -71,14 +71,16 @@ class Evaluation(Validated):
         if isinstance(self.samples, int):
             require(self.samples >= 1, "samples", self.samples, 'must be at least 1 or "all"')
         if self.minimize is not None and self.maximize is not None:
-            raise invalid("maximize", self.maximize, "cannot be combined with minimize")
+            raise invalid_value_error("maximize", self.maximize, "cannot be combined with minimize")
         if self.min_delta is not None:
             require(self.min_delta >= 0, "min_delta", self.min_delta, "must be at least 0")
 
         for key, value in (("patience", self.patience), ("min_delta", self.min_delta)):
             if value is not None and not self.monitored:
                 hint = 'add minimize = "held_out_loss"'
-                raise invalid(key, value, "requires minimize or maximize", hint, code="missing")
+                raise invalid_value_error(
+                    key, value, "requires minimize or maximize", hint, code="missing"
+                )
 
     @property
     def monitored(self) -> str | None:

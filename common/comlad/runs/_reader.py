@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.config import error_context, read_toml, unreadable
+from comlad.config import error_context, read_toml, unreadable_file_error
 from comlad.errors import ConfigError, RoundError
 from comlad.runs._metrics import site_metrics
 from comlad.runs._records import RoundRecord, check_renamed_keys
@@ -212,7 +212,7 @@ def translate_read_errors(path: Path) -> Iterator[None]:
     except ConfigError:
         raise
     except (OSError, UnicodeDecodeError) as error:
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
         message = f"{path} is not a valid comlad result file ({reason})"

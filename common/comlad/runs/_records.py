@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
@@ -131,7 +131,7 @@ class RollbackRecord(NamedTuple):
     @property
     def sentence(self) -> str:
         noun = "devices" if len(self.devices) > 1 else "device"
-        devices = f"{noun} {write_ids(self.devices)}"
+        devices = f"{noun} {format_ids(self.devices)}"
         if self.restored is None:
             outcome = f"the model has no wrong update from {devices}"
             return f"no rollback in round {self.round}: {outcome}"

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from operator import add
 from typing import Any
 
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.runs._bytes import ByteCount, Bytes, overhead, readable_bytes
 from comlad.runs._metrics import Metrics, SiteReport, site_metrics
 from comlad.runs._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
@@ -404,7 +404,9 @@ def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -
     for rollback in rollbacks:
         unchecked.difference_update(rollback.devices)
     if unchecked:
-        sentences.append(f"the model may contain wrong updates from devices {write_ids(unchecked)}")
+        sentences.append(
+            f"the model may contain wrong updates from devices {format_ids(unchecked)}"
+        )
     return sentences
 
 

@@ -19,7 +19,7 @@ from comlad.config import (
     PositiveFloat,
     Validated,
     read_fields,
-    unknown,
+    unknown_name_error,
     write_fields,
 )
 from comlad.errors import ConfigError
@@ -52,7 +52,7 @@ class Optimizer(Validated, ABC):
         parameters = dict(table)
         kind = str(parameters.pop("kind", "adamw"))
         if kind not in _KINDS:
-            raise unknown("kind", kind, _KINDS)
+            raise unknown_name_error("kind", kind, _KINDS)
         return read_fields(_KINDS[kind], parameters, also=["kind"])
 
     def to_table(self) -> dict[str, Any]:

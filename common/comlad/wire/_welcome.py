@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, exact_stages
-from comlad.config import Registry, load_announced_references, read_fields, without_directories
+from comlad.config import Registry, load_server_references, read_fields, without_directories
 from comlad.datasets import (
     SCALE_KEYS,
     Encoding,
@@ -404,7 +404,7 @@ def _decode_component(registry: Registry[T], component: pb.Component, code: Sequ
         table: Any = json.loads(component.parameters)
         if not isinstance(table, dict):
             raise ValueError("the parameters are not a JSON object")
-        table = load_announced_references({**table, "kind": component.kind}, digests, code)
+        table = load_server_references({**table, "kind": component.kind}, digests, code)
     except (ValueError, RecursionError) as error:
         raise _unusable(registry.family, error) from error
 

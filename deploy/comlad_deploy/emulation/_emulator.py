@@ -9,7 +9,7 @@ from ipaddress import IPv4Address
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
-from comlad.config import error_context, invalid, require
+from comlad.config import error_context, invalid_value_error, require
 from comlad.errors import ComladError, ConfigError
 from comlad.network import Network
 from comlad_deploy.emulation._measurements import Measurements
@@ -199,4 +199,6 @@ def _connect(
     except ConfigError as error:
         key = "[network] congestion"
         fix = f"try sudo modprobe tcp_{congestion}"
-        raise invalid(key, congestion, "must be available", fix, code="unavailable") from error
+        raise invalid_value_error(
+            key, congestion, "must be available", fix, code="unavailable"
+        ) from error

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from comlad.config import write_ids
+from comlad.config import format_ids
 from comlad.network import Link
 
 if TYPE_CHECKING:  # the relay starts faster without numpy
@@ -222,7 +222,7 @@ def _link_entries(
     entries = []
     by_link = zip(processes, measured.up, measured.down, measured.seconds, strict=True)
     for ids, up, down, seconds in by_link:
-        entry: dict[str, Any] = {"devices": write_ids(ids), "up": asdict(up), "down": asdict(down)}
+        entry: dict[str, Any] = {"devices": format_ids(ids), "up": asdict(up), "down": asdict(down)}
         if seconds and is_timed:
             entry["seconds"] = seconds
         entries.append(entry)

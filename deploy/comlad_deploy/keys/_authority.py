@@ -17,14 +17,14 @@ from typing import NamedTuple
 from cryptography import x509
 
 from comlad.config import (
-    SERVER,
-    WATCHER,
+    SERVER_IDENTITY,
+    WATCHER_IDENTITY,
     PeerIdentity,
     key_directories,
     parse_ids,
     read_keys,
     require,
-    unreadable,
+    unreadable_file_error,
 )
 from comlad.errors import ConfigError
 from comlad.files import write_key_file
@@ -84,7 +84,9 @@ def make_keys(
 
     keys = []
     for identity in identities:
-        if identity != WATCHER and any(identity.overlaps(other) for other in signed_identities):
+        if identity != WATCHER_IDENTITY and any(
+            identity.overlaps(other) for other in signed_identities
+        ):
             logger.warning("skipping %s: a host's own key is already signed", identity)
             continue
 
@@ -134,7 +136,7 @@ def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
     hosts += [(device,) for device in ungrouped]
 
     device_identities = [PeerIdentity.of_devices(ids) for ids in sorted(hosts, key=min)]
-    return [SERVER, *device_identities, WATCHER]
+    return [SERVER_IDENTITY, *device_identities, WATCHER_IDENTITY]
 
 
 def open_authority(directory: Path, now: datetime, days: int = 365) -> _x509.Authority:
@@ -235,7 +237,7 @@ def revocations(
     if not file.exists():
         write(certificates.RevocationList())
     previous = certificates.read_revocation_list(file, to_pem(authority.certificate))
-    caught = certificates.read_audit_revocations(directory / SERVER.directory)
+    caught = certificates.read_audit_revocations(directory / SERVER_IDENTITY.directory)
     dates = dict.fromkeys([*caught, *added], now)
     dates.update(previous.dates_by_serial)  # an earlier revocation keeps its date
     if len(dates) > len(previous.dates_by_serial):
@@ -244,25 +246,25 @@ def revocations(
 
 
 def _copy_to_server(file: Path) -> None:
-    server = file.parent / SERVER.directory
+    server = file.parent / SERVER_IDENTITY.directory
     if server.exists():
         write_key_file(server / file.name, file.read_bytes())
 
 
 def _parse_members(members: str) -> set[PeerIdentity]:
     names = [name.strip() for name in members.split(",")]
-    if SERVER.role in names:
+    if SERVER_IDENTITY.role in names:
         message = (
             "the server's key cannot be revoked, because devices do not read the revocation list; "
             "create new keys for all hosts in a different directory"
         )
         raise ConfigError(message, key="--revoke")
 
-    numbers = [name for name in names if name != WATCHER.role]
+    numbers = [name for name in names if name != WATCHER_IDENTITY.role]
     ids = parse_ids("--revoke", ",".join(numbers)) if numbers else ()
     identities = {PeerIdentity.of_devices([device]) for device in ids}
-    if WATCHER.role in names:
-        identities.add(WATCHER)
+    if WATCHER_IDENTITY.role in names:
+        identities.add(WATCHER_IDENTITY)
     return identities
 
 
@@ -311,4 +313,4 @@ def issued(directory: Path) -> Iterator[x509.Certificate]:
         try:
             yield from x509.load_pem_x509_certificates(replaced.read_bytes())
         except ValueError as error:
-            raise unreadable(replaced, error) from error
+            raise unreadable_file_error(replaced, error) from error

@@ -9,7 +9,7 @@ from typing import Any
 
 from cryptography import x509
 
-from comlad.config import SERVER
+from comlad.config import SERVER_IDENTITY
 from comlad.errors import ConfigError
 from comlad.files import writing
 from comlad_deploy.keys import _authority
@@ -183,7 +183,7 @@ def _describe_keys(
         note = ""
         if revoked_key.identity.count > 1:
             note += ", which they share"
-        if revoked_key.identity == SERVER:
+        if revoked_key.identity == SERVER_IDENTITY:
             note += ", which devices still accept until it expires"
         yield f"revoked on {revoked_key.since:%Y-%m-%d}: the key of {revoked_key.identity}{note}"
 

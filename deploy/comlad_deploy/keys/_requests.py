@@ -13,7 +13,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comlad.config import SERVER, WATCHER, Keys, PeerIdentity, parse_ids, read_file, require
+from comlad.config import (
+    SERVER_IDENTITY,
+    WATCHER_IDENTITY,
+    PeerIdentity,
+    TlsCredentials,
+    parse_ids,
+    read_file,
+    require,
+)
 from comlad.errors import ConfigError, ErrorCode
 from comlad.files import write_key_file, writing
 from comlad_deploy.keys import _x509
@@ -79,7 +87,9 @@ def sign_request(
     _check_key_reuse(file, identity, same_key=same_key, revoked=revoked)
     other_keys = [earlier for earlier in valid(all_issued, revoked) if earlier.public_key() != key]
     conflicting = [earlier for earlier in other_keys if identity_of(earlier).overlaps(identity)]
-    if conflicting and not replace and identity != WATCHER:  # there may be several watchers
+    if (
+        conflicting and not replace and identity != WATCHER_IDENTITY
+    ):  # there may be several watchers
         problem = f"a different key has a valid certificate for {identity_of(conflicting[0])}"
         raise ConfigError(f"{problem}; add --replace to revoke it", key="--for", code="exists")
 
@@ -100,7 +110,7 @@ def sign_request(
     revocations(directory, now, added=replaced)
 
     bundle = to_pem(certificate) + to_pem(authority.certificate)
-    if identity == SERVER:
+    if identity == SERVER_IDENTITY:
         bundle += (directory / "crl.pem").read_bytes()
     with writing(out, "--sign"):
         write_key_file(out, bundle)
@@ -110,9 +120,9 @@ def sign_request(
 def _parse_holder(holder: str) -> PeerIdentity:
     require(bool(holder), "--for", holder, "must be device IDs, server or watcher", code="missing")
     if holder == "server":
-        return SERVER
+        return SERVER_IDENTITY
     if holder == "watcher":
-        return WATCHER
+        return WATCHER_IDENTITY
     return PeerIdentity.of_devices(parse_ids("--for", holder))
 
 
@@ -153,7 +163,7 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
         certificate, ca = x509.load_pem_x509_certificates(data)
         certificate.verify_directly_issued_by(ca)
         ca.verify_directly_issued_by(ca)
-        crl = x509.load_pem_x509_crl(data) if identity_of(certificate) == SERVER else None
+        crl = x509.load_pem_x509_crl(data) if identity_of(certificate) == SERVER_IDENTITY else None
     except Exception as error:  # cryptography raises many types for invalid files
         problem = "is damaged, or was not written by comlad keys --sign"
         raise _refused(file, problem, "--install", "unreadable") from error
@@ -164,7 +174,9 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
         raise _refused(file, problem, "--install", "conflict")
     if load_key(key_file).public_key() != certificate.public_key():
         raise _refused(file, f"is for a different key than {key_file}", "--install", "mismatch")
-    check_validity_period(Keys(directory, ca=to_pem(ca), certificate=to_pem(certificate), key=b""))
+    check_validity_period(
+        TlsCredentials(directory, ca=to_pem(ca), certificate=to_pem(certificate), key=b"")
+    )
 
     key_file.chmod(0o600)
     if crl is not None and not (directory / "crl.pem").exists():  # an existing list may be newer

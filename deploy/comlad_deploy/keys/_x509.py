@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable
+from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable_file_error
 from comlad.errors import ConfigError
 from comlad_server.certificates import SERIAL_RANDOM_BITS, RevocationList
 
@@ -131,14 +131,14 @@ def load_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except (OSError, ValueError) as error:
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
 
 
 def load_key(path: Path) -> PrivateKey:
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
     if not isinstance(key, PrivateKey):
         raise ConfigError(f"{path} is not an EC or RSA private key", code="wrong-type")
     return key

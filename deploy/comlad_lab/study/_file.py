@@ -6,7 +6,14 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, invalid, load_references, read_fields, read_toml, require
+from comlad.config import (
+    error_context,
+    invalid_value_error,
+    load_references,
+    read_fields,
+    read_toml,
+    require,
+)
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, replaces_table, with_kept_tolerance
 from comlad_lab.listing import REGISTRIES
@@ -365,7 +372,9 @@ def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
     experiment = tables.get("experiment")
     if isinstance(experiment, str):
         hint = _FILE_HINT.format(experiment)
-        raise invalid("experiment", experiment, "must be a table", hint, code="wrong-type")
+        raise invalid_value_error(
+            "experiment", experiment, "must be a table", hint, code="wrong-type"
+        )
 
 
 def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import is_reference, unknown
+from comlad.config import is_reference, unknown_name_error
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
 
@@ -28,7 +28,7 @@ class Values(dict[Any, NDArray[np.float64]]):
     """
 
     def __missing__(self, labels: object) -> NDArray[np.float64]:
-        raise unknown("labels", str(labels), map(str, self))
+        raise unknown_name_error("labels", str(labels), map(str, self))
 
 
 @dataclass(frozen=True, slots=True)

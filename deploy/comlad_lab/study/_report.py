@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from rich.console import Console
 
-from comlad.config import unknown
+from comlad.config import unknown_name_error
 from comlad.files import to_csv, write_file
 from comlad_lab.figures import StyledFigure
 from comlad_lab.histogram import ClassCounts, count_classes, draw_histograms
@@ -110,7 +110,7 @@ class Report:
     def figure(self, name: str) -> StyledFigure:
         """Draw one of `figures`, with its heading; raises ConfigError for an unknown name."""
         if name not in self.figures:
-            raise unknown("figure", name, self.figures)
+            raise unknown_name_error("figure", name, self.figures)
 
         study = self.results.study
         planned = self.figures[name]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from comlad.config import invalid, is_reference, require
+from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import experiment_warnings
 from comlad.files import writing
@@ -62,7 +62,9 @@ class RunOptions:
         index, _, total = (self.shard or "1/1").partition("/")
         are_numbers = index.isdecimal() and total.isdecimal()
         if not are_numbers or not 1 <= int(index) <= int(total):
-            raise invalid("--shard", self.shard, "must be I/N with 1 ≤ I ≤ N, such as 3/10")
+            raise invalid_value_error(
+                "--shard", self.shard, "must be I/N with 1 ≤ I ≤ N, such as 3/10"
+            )
         return int(index) - 1, int(total)
 
 

@@ -21,7 +21,7 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.compression import HasErrorBounds
-from comlad.config import invalid, require_packages
+from comlad.config import invalid_value_error, require_packages
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
 from comlad.experiment import PreparedRun, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
@@ -283,7 +283,7 @@ def dask_cluster(address: str) -> Iterator[Submit]:
     """
     scheme, _, scheduler = address.partition("://")
     if scheme != "dask" or ":" not in scheduler:
-        raise invalid("--on", address, "must have the form dask://HOST:PORT")
+        raise invalid_value_error("--on", address, "must have the form dask://HOST:PORT")
     require_packages("--on", "distributed", key="--on")
 
     from distributed import Client

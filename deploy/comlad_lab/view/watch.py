@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import grpc
 import grpc.aio
 
-from comlad.config import EXPIRY_WARNING_S, WATCHER, check_address
+from comlad.config import EXPIRY_WARNING_S, WATCHER_IDENTITY, check_address
 from comlad.errors import ComladError, listed
 from comlad.runs import (
     RunState,
@@ -80,7 +80,7 @@ def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json
         WatchError: The server is unreachable or rejects the watcher, or the run failed.
     """
     check_address("the server address", server)
-    keys = key_directory(server, keys, WATCHER, insecure=insecure)
+    keys = key_directory(server, keys, WATCHER_IDENTITY, insecure=insecure)
 
     is_live = not as_json and sys.stdout.isatty() and find_spec("rich") is not None
     display = live_table(once) if is_live else nullcontext(line_printer(as_json))

@@ -21,7 +21,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
-from comlad.config import SERVER, check_address, is_loopback, read_keys, split_address
+from comlad.config import SERVER_IDENTITY, check_address, is_loopback, read_keys, split_address
 from comlad.process.portability import require_posix
 from comlad_server._options import cannot_listen
 from comlad_server.side_process import SideProcess
@@ -63,7 +63,9 @@ class Dashboard:
         token = "" if is_unrestricted else secrets.token_urlsafe(16)
         # The cookie's name includes the port, because all ports of a host share their cookies.
         self._access = {"token": token, "cookie": f"comlad-{port}"}
-        self._keys = None if is_unrestricted or keys is None else read_keys(keys, SERVER).directory
+        self._keys = (
+            None if is_unrestricted or keys is None else read_keys(keys, SERVER_IDENTITY).directory
+        )
 
         if host in _WILDCARDS or (is_unrestricted and not is_localhost_or_ip(host)):
             host = "localhost" if is_unrestricted else socket.gethostname()

@@ -26,7 +26,7 @@ from comlad.compression import (
     read_all,
 )
 from comlad.compression._chain import Chain
-from comlad.config import replaces_only
+from comlad.config import overrides_without
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, restart
 
@@ -125,7 +125,7 @@ def test_data_independent_sparsifiers_index_a_vector_once(compressor: Compressor
 
     sparsifier = type(chain_stages(compressor)[0])
     assert hasattr(sparsifier, "draw_indices")
-    assert not replaces_only(sparsifier, "compress", "draw_indices")
+    assert not overrides_without(sparsifier, "compress", "draw_indices")
     assert [vector.accesses for vector in lazy] == [1, 1, 1]
     assert contents(payloads) == contents(compress_all(compressor, vectors, shared_draws(3)))
 

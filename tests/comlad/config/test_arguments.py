@@ -5,7 +5,7 @@ from expected_errors import raises
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comlad.config import check_address, is_loopback, parse_ids, write_ids
+from comlad.config import check_address, format_ids, is_loopback, parse_ids
 from comlad.errors import ConfigError
 
 
@@ -52,12 +52,12 @@ def test_takes_no_memory_for_too_many_ids() -> None:
     ("ids", "text"), [([3], "3"), ([6, 4, 5, 0], "0,4-6"), ([1, 2], "1-2"), ([], "")]
 )
 def test_writes_ids_as_ranges(ids: list[int], text: str) -> None:
-    assert write_ids(ids) == text
+    assert format_ids(ids) == text
 
 
 @given(st.sets(st.integers(0, 50), min_size=1))
 def test_reads_back_the_ids_that_were_written(ids: set[int]) -> None:
-    assert parse_ids("--device", write_ids(ids)) == tuple(sorted(ids))
+    assert parse_ids("--device", format_ids(ids)) == tuple(sorted(ids))
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,14 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.config import SERVER, WATCHER, PeerIdentity, parse_identity, read_keys
+from comlad.config import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError
 
 PEM = "-----BEGIN SOMETHING-----\n"
 
 IDENTITIES = {
-    "urn:comlad:server": SERVER,
-    "urn:comlad:watcher": WATCHER,
+    "urn:comlad:server": SERVER_IDENTITY,
+    "urn:comlad:watcher": WATCHER_IDENTITY,
     "urn:comlad:devices:3": PeerIdentity.of_devices([3]),
     "urn:comlad:devices:0-4,7": PeerIdentity.of_devices([7, 4, 3, 2, 1, 0]),
 }
@@ -75,8 +75,8 @@ def test_takes_no_memory_for_a_billion_devices() -> None:
 @pytest.mark.parametrize(
     ("identity", "text"),
     [
-        (SERVER, "the server"),
-        (WATCHER, "the watcher"),
+        (SERVER_IDENTITY, "the server"),
+        (WATCHER_IDENTITY, "the watcher"),
         (PeerIdentity.of_devices([3]), "device 3"),
         (PeerIdentity.of_devices([0, 1, 4]), "devices 0-1,4"),
     ],
@@ -106,8 +106,8 @@ def place(directory: Path, *names: str) -> Path:
 @pytest.mark.parametrize(
     ("identity", "name"),
     [
-        (SERVER, "server"),
-        (WATCHER, "watcher"),
+        (SERVER_IDENTITY, "server"),
+        (WATCHER_IDENTITY, "watcher"),
         (PeerIdentity.of_devices([5]), "device-5"),
         (PeerIdentity.of_devices([1]), "devices-0-3"),
         (PeerIdentity.of_devices([1, 3]), "devices-0-3"),
@@ -124,7 +124,7 @@ def test_finds_the_keys_of_an_identity(tmp_path: Path, identity: PeerIdentity, n
     assert keys.key.decode() == f"{PEM}key.pem of {name}"
 
 
-@pytest.mark.parametrize("identity", [None, SERVER, PeerIdentity.of_devices([3])])
+@pytest.mark.parametrize("identity", [None, SERVER_IDENTITY, PeerIdentity.of_devices([3])])
 def test_reads_a_directory_that_has_the_keys_itself(
     tmp_path: Path, identity: PeerIdentity | None
 ) -> None:
@@ -163,24 +163,24 @@ def test_names_a_missing_file(tmp_path: Path, name: str) -> None:
     (place(tmp_path, "server") / "server" / name).unlink()
 
     with pytest.raises(ConfigError, match=f"server/{name}"):
-        read_keys(tmp_path, SERVER)
+        read_keys(tmp_path, SERVER_IDENTITY)
 
 
 def test_names_a_file_that_is_not_pem(tmp_path: Path) -> None:
     (place(tmp_path, "server") / "server" / "key.pem").write_bytes(b"\xff\xff")
 
     with raises("unreadable", "--keys") as caught:
-        read_keys(tmp_path, SERVER)
+        read_keys(tmp_path, SERVER_IDENTITY)
 
     assert "server/key.pem" in str(caught.value)
 
 
 def test_names_a_missing_directory(tmp_path: Path) -> None:
     with raises("unreadable", "--keys"):
-        read_keys(tmp_path / "none", SERVER)
+        read_keys(tmp_path / "none", SERVER_IDENTITY)
 
 
 def test_repr_shows_no_key(tmp_path: Path) -> None:
-    keys = read_keys(place(tmp_path, "server"), SERVER)
+    keys = read_keys(place(tmp_path, "server"), SERVER_IDENTITY)
 
     assert "SOMETHING" not in repr(keys)

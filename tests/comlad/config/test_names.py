@@ -11,7 +11,7 @@ from expected_errors import raises
 
 import comlad.config
 from comlad.audit import Audit
-from comlad.config import read_toml, unknown, with_assignments
+from comlad.config import read_toml, unknown_name_error, with_assignments
 from comlad.coordinator import Devices
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.method import Downlink, Local, Sampling
@@ -146,7 +146,7 @@ def test_recognizes_a_misspelled_alias() -> None:
 
 
 def test_suggests_only_a_similar_name() -> None:
-    near, far = (unknown("fruit", name, ["apple", "pear"]) for name in ("aple", "melon"))
+    near, far = (unknown_name_error("fruit", name, ["apple", "pear"]) for name in ("aple", "melon"))
 
     assert near.code == far.code == "unknown-name"
     assert "'apple'" in str(near)

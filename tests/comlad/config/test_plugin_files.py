@@ -10,8 +10,8 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import (
-    load_announced_references,
     load_references,
+    load_server_references,
     loaded_function,
     referenced_files,
     without_directories,
@@ -162,7 +162,7 @@ class TestFromAServer:
         path = write()
         digests = {"my_attack.py": sha256(path.read_bytes()).digest()}
 
-        table = load_announced_references(
+        table = load_server_references(
             {key: f"my_attack.py:{name}"},
             digests,
             [tmp_path / "other", tmp_path / "none", tmp_path],
@@ -177,7 +177,7 @@ class TestFromAServer:
         path = write("raise AssertionError('was run')")
 
         with raises("mismatch", "--code") as caught:
-            load_announced_references({"loss": "my_attack.py:double"}, digests, [tmp_path])
+            load_server_references({"loss": "my_attack.py:double"}, digests, [tmp_path])
 
         assert str(path) in str(caught.value)
 
@@ -187,7 +187,7 @@ class TestFromAServer:
         (tmp_path / "code").mkdir()
 
         with raises("invalid-value", "kind"):
-            load_announced_references({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
+            load_server_references({"kind": form.format(tmp_path)}, digests, [tmp_path / "code"])
 
     @pytest.mark.parametrize("file", ["my_attack.py", "a" * 5000 + ".py"], ids=["short", "long"])
     def test_needs_a_directory_that_has_the_file(self, tmp_path: Path, file: str) -> None:
@@ -195,7 +195,7 @@ class TestFromAServer:
 
         for directories in ([], [tmp_path]):
             with raises("missing", "--code") as caught:
-                load_announced_references(table, {}, directories)
+                load_server_references(table, {}, directories)
             assert file in str(caught.value)
 
 
@@ -236,11 +236,11 @@ class TestImports:
         (site := package.with_name("site")).joinpath(file).write_text("raise AssertionError")
 
         with raises("mismatch", "--code") as caught:
-            load_announced_references(sent, digests, [site])
+            load_server_references(sent, digests, [site])
 
         assert str(site / file) in str(caught.value)
         assert "zoo/unused.py" not in digests
-        assert load_announced_references(sent, digests, [package])
+        assert load_server_references(sent, digests, [package])
 
     def test_refuses_a_package_that_another_one_hides(self, package: Path) -> None:
         load_references({"m": "zoo/nets/net.py:f"}, package)

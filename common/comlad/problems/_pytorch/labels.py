@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
-from comlad.config import is_reference, loaded_function, unknown
+from comlad.config import is_reference, loaded_function, unknown_name_error
 from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
@@ -366,7 +366,7 @@ def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) ->
     if name in builtin:
         return builtin[name]
     if not is_reference(name):
-        error = unknown(key, name, [*builtin, "FILE.py:FUNCTION"])
+        error = unknown_name_error(key, name, [*builtin, "FILE.py:FUNCTION"])
         error.key = key
         raise error
     return loaded_function(name)

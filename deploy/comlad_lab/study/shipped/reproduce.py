@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from comlad.config import require, unknown
+from comlad.config import require, unknown_name_error
 from comlad.files import write_file
 from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
 from comlad_lab.study.shipped.lad_theory import fig2, fig3, write_theory
@@ -49,7 +49,7 @@ def reproduce(
     known = [*FIGURES, "all"]
     for name in figures:
         if name not in known:
-            raise unknown("figure", name, known)
+            raise unknown_name_error("figure", name, known)
     selected = [name for name in FIGURES if name in figures or "all" in figures]
 
     assignments = []
