@@ -110,9 +110,9 @@ def describe_exception(error: Exception) -> str:
     return f"{text} ({innermost.filename}, line {innermost.lineno})"
 
 
-def listed(names: Sequence[object], most: int = 10) -> str:
-    """Join names or IDs for a message. After `most` names, the text ends like "and 5 more"."""
-    text = ", ".join(str(name) for name in names[:most])
-    if len(names) > most:
-        text += f" and {len(names) - most} more"
+def join_names(names: Sequence[object], max_count: int = 10) -> str:
+    """Join names or IDs with commas. Those beyond `max_count` are summarized: "and 5 more"."""
+    text = ", ".join(str(name) for name in names[:max_count])
+    if len(names) > max_count:
+        text += f" and {len(names) - max_count} more"
     return text

@@ -52,15 +52,15 @@ class Purpose(IntEnum):
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
 
 
-def run_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:
+def server_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:
     """The server's generator for one stream and round. Equal arguments give equal draws."""
     return Generator(Philox(SeedSequence(seed, spawn_key=(stream, round))))
 
 
-def run_key(seed: int, stream: RandomStream, round: int = 0) -> bytes:
+def server_key(seed: int, stream: RandomStream, round: int = 0) -> bytes:
     """Derive a 16-byte key that lets a peer reproduce one generator without knowing the seed.
 
-    `keyed_generator(run_key(…))` gives the same draws as `run_generator(…)`.
+    `keyed_generator(server_key(…))` gives the same draws as `server_generator(…)`.
     """
     words = SeedSequence(seed, spawn_key=(stream, round)).generate_state(2, np.uint64)
     return words.astype("<u8").tobytes()
@@ -76,7 +76,7 @@ def device_key(seed: int, device: int) -> bytes:
 
     A device gets this key instead of the seed, which would reveal the draws of all other devices.
     """
-    return run_key(seed, RandomStream.DEVICE, device)
+    return server_key(seed, RandomStream.DEVICE, device)
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
@@ -85,19 +85,21 @@ def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
     return Generator(Philox(_cached_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
 
 
-def restart(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
+def reset_generator(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
     """Reset `generator` in place to `device_generator(key, purpose, round)`, and return it.
 
     This is faster than creating a new generator. `generator` must be a Philox generator.
     """
-    return restarter(generator, purpose, round)(key)
+    return generator_resetter(generator, purpose, round)(key)
 
 
-def restarter(generator: Generator, purpose: Purpose, round: int) -> Callable[[bytes], Generator]:
+def generator_resetter(
+    generator: Generator, purpose: Purpose, round: int
+) -> Callable[[bytes], Generator]:
     """Return a function that resets `generator` to the `device_generator` of a key.
 
-    It is faster than `restart` for the many devices of one round. Every call returns the same
-    object, so finish the draws of one device before the next call.
+    It is faster than `reset_generator` for the many devices of one round. Every call returns the
+    same object, so finish the draws of one device before the next call.
     """
     bit_generator = generator.bit_generator
     counter_and_key = {"counter": (0, 0, int(purpose), round)}

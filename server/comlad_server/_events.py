@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from comlad.config import EXPIRY_WARNING_S
-from comlad.errors import listed
+from comlad.errors import join_names
 from comlad.runs import (
     RoundRecord,
     RunStatus,
@@ -186,7 +186,7 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
 
 def format_devices(devices: Sequence[int]) -> str:
     noun = "device" if len(devices) == 1 else "devices"
-    return f"{noun} {listed(devices)}"
+    return f"{noun} {join_names(devices)}"
 
 
 def _format_event(template: str, event: Event) -> str:
@@ -352,7 +352,7 @@ class EventLog:
         text = "certificates expire on %s: %s; renew them with comlad keys --sign or --renew"
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
-            logger.warning(text, date, listed(list(certificates)), extra=fields)
+            logger.warning(text, date, join_names(list(certificates)), extra=fields)
 
 
 def _printable_reason(event: Event) -> str:

@@ -9,16 +9,16 @@ from comlad.rng import (
     device_generator,
     device_key,
     keyed_numbers,
-    restart,
-    run_generator,
+    reset_generator,
+    server_generator,
 )
 
 KEY = bytes(range(16))
 
 
 def test_server_draws_repeat() -> None:
-    first = run_generator(7, RandomStream.PLAN, 3).random(5)
-    second = run_generator(7, RandomStream.PLAN, 3).random(5)
+    first = server_generator(7, RandomStream.PLAN, 3).random(5)
+    second = server_generator(7, RandomStream.PLAN, 3).random(5)
 
     assert first.tobytes() == second.tobytes()
 
@@ -35,7 +35,7 @@ def test_a_restarted_generator_draws_as_a_new_one(drawn: int) -> None:
     used = device_generator(bytes(16), Purpose.ATTACK, 9)
     used.integers(2**32, size=drawn, dtype=np.uint32)  # leaves half a number after odd ones
 
-    again = restart(used, KEY, Purpose.COMPRESSION, 2**32 - 1)
+    again = reset_generator(used, KEY, Purpose.COMPRESSION, 2**32 - 1)
 
     new = device_generator(KEY, Purpose.COMPRESSION, 2**32 - 1)
     assert again is used
@@ -47,7 +47,7 @@ def test_a_restarted_generator_draws_as_a_new_one(drawn: int) -> None:
 def test_server_draws_differ_between_seeds_streams_and_rounds() -> None:
     places = list(itertools.product((0, 1), RandomStream, (0, 1, 2)))
 
-    draws = {run_generator(*place).integers(2**63) for place in places}
+    draws = {server_generator(*place).integers(2**63) for place in places}
 
     assert len(draws) == len(places)
 
@@ -85,7 +85,7 @@ def test_device_draws_differ_between_keys(seed: int, device: int) -> None:
 # The same seed gives the same run in every version: these numbers must never change.
 class TestDrawsOfEarlierVersions:
     def test_of_the_server_stay(self) -> None:
-        drawn = [int(run_generator(0, stream, 1).integers(2**32)) for stream in RandomStream]
+        drawn = [int(server_generator(0, stream, 1).integers(2**32)) for stream in RandomStream]
 
         assert drawn == [
             *(438744794, 1930064927, 3182082491, 81811750),

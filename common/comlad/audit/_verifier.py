@@ -27,7 +27,7 @@ from comlad.compression import Compressor, Draws, Payload, mask_for, read_all
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.method import Method
-from comlad.rng import RandomStream, device_key, run_generator
+from comlad.rng import RandomStream, device_key, server_generator
 from comlad.rounds import DeviceGroup, DeviceRound, ServerState, plan_round, run_devices
 
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
@@ -244,7 +244,9 @@ class Verifier:
 
     def _perturbed(self, case: Case, shift: int) -> Iterator[_Recomputation]:
         """Recompute the reply at models that are `shift` units in the last place away."""
-        rng = run_generator(self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round)
+        rng = server_generator(
+            self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round
+        )
         last_model = _state_before(case).get(LAST_MODEL)
         for _ in range(_DIRECTIONS):
             if last_model is None:

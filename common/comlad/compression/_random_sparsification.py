@@ -20,7 +20,7 @@ from comlad.compression._protocol import Draws, Indices, MaskScope, Preserved, a
 from comlad.compression._quantizers import ceil_div
 from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
-from comlad.rng import RandomStream, keyed_numbers, run_generator
+from comlad.rng import RandomStream, keyed_numbers, server_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
 # A round-robin mask key consists of bytes that are fixed for the run, and then the round number.
@@ -169,7 +169,7 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        fixed = run_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
+        fixed = server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
         return fixed + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:

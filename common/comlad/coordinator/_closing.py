@@ -31,7 +31,7 @@ from comlad.coordinator.events import (
     Stop,
     Transfer,
 )
-from comlad.errors import RoundError, listed
+from comlad.errors import RoundError, join_names
 
 # The interval between notices about a long round.
 _NOTICE_S = 30.0
@@ -255,7 +255,9 @@ class RoundWait:
             self._repeats_left = self._devices.repeats  # only deadlines without progress count
         if self._devices.too_few == "stop" or not self._repeats_left or not missing:
             if missing:
-                reason += f"; resume the run once the missing devices ({listed(missing)}) are back"
+                reason += (
+                    f"; resume the run once the missing devices ({join_names(missing)}) are back"
+                )
             return [*actions, Stop(RoundError(reason, code=too_few.code))]
 
         actions.append(Extended(cohort.round, missing, reason, self._repeats_left))

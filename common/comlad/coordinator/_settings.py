@@ -16,7 +16,7 @@ from comlad.config import (
     Validated,
     require,
 )
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 # With partial participation, f is chosen so that a round has more attackers than f with a
 # probability below one in this number.
@@ -262,7 +262,7 @@ def draw_participants(
     """
     if devices.per_round is None:
         return None
-    rng = run_generator(seed, RandomStream.PARTICIPANTS, round)
+    rng = server_generator(seed, RandomStream.PARTICIPANTS, round)
     order = rng.permutation(devices.count).tolist()
     if connected is not None:
         order = [device for device in order if device in connected]

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad.datasets._samples import Array, Samples, check_data, data_error, is_number
-from comlad.errors import listed
+from comlad.errors import join_names
 
 REGRESSION_HINT = 'for a regression, use kind = "ridge-regression", or "torch" with loss = "mse"'
 # Maps each dtype that cannot be sent to a device to the dtype that replaces it.
@@ -204,7 +204,7 @@ class Encoding:
         if indices.min() < 0:
             first_unknown = indices.argmin()  # the first index of −1
             unknown_name = _label_text(labels[first_unknown].item())
-            suggestion = listed([f'"{name}"' for name in (*self.classes, unknown_name)])
+            suggestion = join_names([f'"{name}"' for name in (*self.classes, unknown_name)])
             problem = f"sample {first_unknown + 1} has the unknown label {unknown_name!r}"
             fix = f"to allow it, set [problem] classes = [{suggestion}]"
             raise data_error(source, f"{problem}; {fix}", "unknown-name")
@@ -248,11 +248,11 @@ class Encoding:
         expected = self.columns or ()
         problems = []
         if missing := [name for name in expected if name not in names]:
-            problems.append(f"missing columns: {listed(missing)}")
+            problems.append(f"missing columns: {join_names(missing)}")
         if unexpected := [name for name in names if name not in expected]:
-            problems.append(f"unexpected columns: {listed(unexpected)}")
+            problems.append(f"unexpected columns: {join_names(unexpected)}")
         if problems:
-            problems.append(f"the model expects {listed([*expected, self.label])}")
+            problems.append(f"the model expects {join_names([*expected, self.label])}")
             raise data_error(source, "; ".join(problems), "mismatch")
         return [names.index(name) for name in expected]
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from comlad.datasets._encoding import REGRESSION_HINT, Encoding
 from comlad.datasets._samples import Array, Samples, names_where
-from comlad.errors import listed
+from comlad.errors import join_names
 
 # A single value is suspicious at this distance from the mean, in standard deviations.
 FAR = 20
@@ -90,7 +90,7 @@ def class_warnings(encoding: Encoding) -> tuple[str, ...]:
     for names in spellings.values():
         if len(names) > 1:
             warnings.append(
-                f"the labels {listed(names)} differ only in case or spacing, but are separate "
+                f"the labels {join_names(names)} differ only in case or spacing, but are separate "
                 "classes"
             )
 

@@ -19,8 +19,8 @@ from comlad.datasets._samples import Array, Samples, reading_test_set
 from comlad.datasets._sources import NAMED, read_samples
 from comlad.datasets._splits import SplitKind, split_samples
 from comlad.datasets._table_files import is_table_file, read_private_table
-from comlad.errors import ConfigError, listed
-from comlad.rng import RandomStream, run_generator
+from comlad.errors import ConfigError, join_names
+from comlad.rng import RandomStream, server_generator
 
 DEVICES = "devices"  # the value of the key `data` for federated data
 SCALE_KEYS = ("means", "deviations", "label_scale")
@@ -336,7 +336,7 @@ class SampleData(Validated):
         weights = self.class_weights
         arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
         if isinstance(weights, tuple):
-            requirement = f"must have one number for each class ({listed(encoding.classes)})"
+            requirement = f"must have one number for each class ({join_names(encoding.classes)})"
             require(len(weights) == count, "class_weights", weights, requirement)
             arrays["class_weights"] = np.array(weights, np.float64)
         return arrays
@@ -412,7 +412,7 @@ class SampleData(Validated):
         return split_samples(
             samples,
             subsets,
-            run_generator(data_seed, RandomStream.DATA),
+            server_generator(data_seed, RandomStream.DATA),
             split=self.split or self._default_split(samples),
             alpha=self.alpha,
             similarity=self.similarity,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.errors import ConfigError, ErrorCode, listed
+from comlad.errors import ConfigError, ErrorCode, join_names
 
 Array = NDArray[Any]
 
@@ -128,7 +128,7 @@ def reading_test_set() -> Iterator[None]:
 
 def names_where(names: tuple[str, ...], applies: Array) -> str:
     """Join the names that the boolean mask `applies` selects, or return "" for none."""
-    return listed([names[i] for i in np.flatnonzero(applies)])
+    return join_names([names[i] for i in np.flatnonzero(applies)])
 
 
 def is_number(text: str) -> bool:

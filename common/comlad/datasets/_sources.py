@@ -17,7 +17,7 @@ from comlad.config import DEVICE_ID, is_reference, load_references, loaded_funct
 from comlad.datasets._array_files import idx_files, read_idx_directory, read_libsvm, read_npz
 from comlad.datasets._samples import Array, Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
-from comlad.errors import ConfigError, listed
+from comlad.errors import ConfigError, join_names
 
 # The datasets that ship with scikit-learn.
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
@@ -97,7 +97,7 @@ def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]
     if is_pandas and not set(columns) <= set(table.columns):
         table = table.rename(columns=lambda name: str(name).strip())  # as in a file's header
     missing = [name for name in columns if name not in table.columns]
-    check_data(not missing, source, f"missing columns: {listed(missing)}", "missing")
+    check_data(not missing, source, f"missing columns: {join_names(missing)}", "missing")
 
     features = np.asarray(table[list(columns)])
     if label in table.columns:

@@ -22,7 +22,7 @@ from comlad.datasets._samples import (
     is_number,
     names_where,
 )
-from comlad.errors import ConfigError, listed
+from comlad.errors import ConfigError, join_names
 
 _BOOLEANS = {"true": 1.0, "false": 0.0}
 _DELIMITERS = {".csv": (",", "commas"), ".tsv": ("\t", "tabs")}
@@ -236,12 +236,13 @@ class _Table:
                 self.texts[wanted] = []
             elif is_for_training:
                 message = f"{self.source}: no column is named {wanted!r}; set {key} to one of "
-                raise ConfigError(message + listed(header), key=key, code="unknown-name")
+                raise ConfigError(message + join_names(header), key=key, code="unknown-name")
 
         other_columns = [name for name in header if name not in self.texts]
         self.names = tuple(self.columns or other_columns)
         if missing := [name for name in self.names if name not in counts]:
-            problem = f"missing columns: {listed(missing)}; the model expects {listed(self.names)}"
+            expected = join_names(self.names)
+            problem = f"missing columns: {join_names(missing)}; the model expects {expected}"
             raise data_error(self.source, problem, "missing")
         for name in (*self.names, *self.texts):
             check_data(counts[name] == 1, self.source, f"{counts[name]} columns are named {name!r}")

@@ -24,7 +24,7 @@ from comlad.datasets._array_files import read_arrays
 from comlad.datasets._samples import Array, Samples, as_data_error, check_data, data_error
 from comlad.datasets._sources import call_function
 from comlad.datasets._table_files import is_table_file
-from comlad.errors import listed
+from comlad.errors import join_names
 
 # This token id marks padding, which is any position at which `attention_mask` is 0.
 PADDING = -1
@@ -178,9 +178,7 @@ def _checked_arrays(source: str) -> tuple[Array, Array, Array]:
     else:
         names, arrays = read_arrays(source, _ARRAY_NAMES)
 
-    problem = (
-        f"expected input_ids and optionally {listed(_ARRAY_NAMES[1:])}, but found {listed(names)}"
-    )
+    problem = f"expected input_ids and optionally {join_names(_ARRAY_NAMES[1:])}, but found {join_names(names)}"
     has_valid_names = "input_ids" in names and set(names) <= set(_ARRAY_NAMES)
     check_data(has_valid_names, source, problem, "unknown-name")
 
@@ -229,7 +227,7 @@ def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Arra
     matching_forms = [form for form in _FORMS if set(form.required) <= set(keys)]
     if not matching_forms:
         expected = "; ".join(" and ".join(form.required) for form in _FORMS)
-        problem = f"found {listed(keys) or 'no keys'}, but expected one of these: {expected}"
+        problem = f"found {join_names(keys) or 'no keys'}, but expected one of these: {expected}"
         raise data_error(place, f"{problem}; rename the keys, or use comlad.join", "unknown-name")
 
     form = matching_forms[0]
@@ -237,7 +235,7 @@ def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Arra
     if isinstance(record.get("prompt"), list):  # unlike a plain prompt, a chat can have tools
         used_keys.add("tools")
     if ignored := [key for key in keys if key not in used_keys]:
-        _warn_once(f"ignoring these keys of JSON records: {listed(ignored)}")
+        _warn_once(f"ignoring these keys of JSON records: {join_names(ignored)}")
 
     try:
         return _tokenize_record(form.name, record, tokenizer)

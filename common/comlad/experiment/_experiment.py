@@ -20,7 +20,7 @@ from comlad.method import Downlink, Local, Sampling, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import External, Problem, Trigger
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds import AttackOptions, byzantine_devices
 from comlad.runs import Evaluation
 from comlad.steps import Step
@@ -204,7 +204,7 @@ class Experiment:
 
         data = problem.load(devices.count - len(self.byzantine), self.seed)
         seed = self.seed if problem.data_seed is None else problem.data_seed
-        return data.with_copies(self.byzantine, run_generator(seed, RandomStream.COPIES))
+        return data.with_copies(self.byzantine, server_generator(seed, RandomStream.COPIES))
 
     def _check_wait_budget(self) -> None:
         """Refuse a waiting budget if no round could close without its slowest device."""

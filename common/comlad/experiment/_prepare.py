@@ -38,7 +38,7 @@ from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
 from comlad.problems import Data, FiniteSumObjective, Objective, Pretrained, Problem
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.runs import SITE_PREFIX, Evaluation
 from comlad.steps import DependsOnRounds
 
@@ -269,7 +269,7 @@ def _check_state(estimator: Estimator, objective: Objective, width: int) -> None
 
 def _check_compressor_bytes(compressor: Compressor, width: int, dtype: np.dtype[Any]) -> None:
     """Try a custom compressor on one vector, so that a faulty encoding cannot go unnoticed."""
-    rng = run_generator(0, RandomStream.DATA)
+    rng = server_generator(0, RandomStream.DATA)
     key = bytes(16)
     vector = rng.normal(size=width).astype(dtype)
     payload = compressor.compress(vector, Draws(lambda: rng, key))

@@ -32,7 +32,7 @@ from comlad.method import (
 )
 from comlad.network import Fleet
 from comlad.problems import Arrays, Objective, ScaledObjective
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds import DeviceGroup, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
 
@@ -99,7 +99,7 @@ class PreparedRun(LoadedRun):
         objective = self.objective
         if experiment.start_from is not None:
             return read_start(experiment.start_from, objective.dimension, objective.dtype)
-        model = objective.initial(run_generator(experiment.seed, RandomStream.INITIAL))
+        model = objective.initial(server_generator(experiment.seed, RandomStream.INITIAL))
         return model.astype(objective.dtype, copy=False)
 
     def initial_buffers(self) -> Vector:

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from comlad.config import read_toml
 from comlad.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices
-from comlad.errors import ConfigError, listed
+from comlad.errors import ConfigError, join_names
 
 # The largest accepted difference between two runs' feature scales, in standard deviations. A
 # different held-out split of the same data shifts the scales by less than this.
@@ -107,9 +107,9 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         return []
 
     if saved.columns and encoding.columns and saved.columns != encoding.columns:
-        difference = f"the columns {listed(saved.columns)}, in this order"
+        difference = f"the columns {join_names(saved.columns)}, in this order"
     elif saved.class_values.tolist() != encoding.class_values.tolist():
-        difference = f"the classes {listed(saved.classes or ['none'])}, in this order"
+        difference = f"the classes {join_names(saved.classes or ['none'])}, in this order"
     elif _scales_differ(saved.scales, encoding.scales) or _scales_differ(
         saved.label_scale, encoding.label_scale
     ):

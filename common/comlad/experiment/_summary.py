@@ -8,7 +8,7 @@ import numpy as np
 from comlad.coding import DecodableCoding
 from comlad.config import format_ids
 from comlad.coordinator import Devices
-from comlad.errors import listed
+from comlad.errors import join_names
 from comlad.estimators import Vector
 from comlad.experiment._loaded import LoadedRun
 from comlad.experiment._toml_tables import write_experiment
@@ -179,7 +179,7 @@ def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics
     classes = encoding.classes or ()
     accuracy = final.get("accuracy") or 0
     balanced = sum(recall.values()) / len(recall)
-    missed = listed([name for name, share in recall.items() if share == 0])
+    missed = join_names([name for name, share in recall.items() if share == 0])
 
     if accuracy - balanced > _MAX_ACCURACY_GAP:
         worst = min(recall, key=lambda name: recall[name])
@@ -195,7 +195,7 @@ def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics
     elif balanced < _MIN_MULTIPLE_OF_CHANCE / len(classes):
         yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
 
-    untested = listed([name for name in classes if name not in recall])
+    untested = join_names([name for name in classes if name not in recall])
     if untested:
         yield f"class {untested} has no held-out samples, so the metrics do not cover it"
 

@@ -13,7 +13,7 @@ from comlad.experiment._features import features_of
 from comlad.experiment._features.local_training import COORDINATE_WISE
 from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import encoding_warnings, start_warnings
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches
 # this value.
@@ -155,7 +155,7 @@ def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
 
     n = experiment.devices.aggregated
     f = experiment.devices.tolerated_per_round
-    rng = run_generator(0, RandomStream.DATA)
+    rng = server_generator(0, RandomStream.DATA)
     width = prepared.method.width
     density = first.kept_count(width) / width
     vectors = (rng.random((n, _TEST_WIDTH)) < density).astype(np.float64)

@@ -41,7 +41,7 @@ from comlad.config import can_use_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
 from comlad.process.memory import recycled, reserve, spooled
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 _Arrays = Mapping[str, NDArray[np.generic]]
 
@@ -313,7 +313,7 @@ class _DecodingAggregator(RoundAggregator):
             devices=devices,
             tasks=inputs.tasks[list(devices)],
             device_count=len(inputs.tasks),
-            rng=run_generator(inputs.seed, RandomStream.DECODING, inputs.round),
+            rng=server_generator(inputs.seed, RandomStream.DECODING, inputs.round),
             state=inputs.state,
             rounding=self.rounding,
         )

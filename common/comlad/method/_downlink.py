@@ -33,7 +33,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.method._server_optimizer import Stepped
 from comlad.process.memory import patched, recycled
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 _Indices = NDArray[Any]
 
@@ -239,7 +239,7 @@ class DownlinkStage:
             return None
         new_model = stepped.model
         dimension = len(new_model)
-        draws = Draws(partial(run_generator, self.seed, RandomStream.DOWNLINK, round))
+        draws = Draws(partial(server_generator, self.seed, RandomStream.DOWNLINK, round))
 
         # Choose the coordinates to send; None means all.
         index_bytes = b""

@@ -22,7 +22,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
@@ -288,7 +288,7 @@ class Network(_LinkKeys):
         Raises:
             ConfigError: `compute_s` has the wrong length, or is missing but needed.
         """
-        normal_draws = run_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
+        normal_draws = server_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
 
         # Each entry has the prefix of a table's keys in error messages, the table, and its devices.
         # Groups come later, so that they override [network].
@@ -335,7 +335,7 @@ class Network(_LinkKeys):
             for device in group.ids():
                 links[device] = link
 
-        positions = run_generator(seed, RandomStream.TRACE_POSITIONS).random(count).tolist()
+        positions = server_generator(seed, RandomStream.TRACE_POSITIONS).random(count).tolist()
         return [
             Link(up=link.up.starting_at(position), down=link.down.starting_at(position))
             for link, position in zip(links, positions, strict=True)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from comlad.network._link import Channel, Link, packet_bytes
 from comlad.network._table import Computer, Network
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 # A process is identified by the ids of its devices, which share a link.
 Process = tuple[int, ...]
@@ -39,7 +39,7 @@ class Fleet:
 
     def step_seconds(self, round: int) -> list[float]:
         """Each device's time for a local step in a round."""
-        rng = run_generator(self.seed, RandomStream.JITTER, round)
+        rng = server_generator(self.seed, RandomStream.JITTER, round)
         draws = rng.uniform(-1, 1, len(self.computers)).tolist()
         return [
             self.gradients * computer.seconds * (1 + computer.jitter * draw)

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from comlad.estimators import LocalGradient, StateVectors, Vector
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import ClippingObjective, Objective
-from comlad.rng import Purpose, device_generator, restart
+from comlad.rng import Purpose, device_generator, reset_generator
 
 MethodT = TypeVar("MethodT", bound=DeviceMethod)
 # Computes the vectors v of the M devices of a batch: a new array of shape (M, Q).
@@ -89,13 +89,13 @@ class SimulatedMechanism:
     def __init__(self, clip: float, sigma: float) -> None:
         self._clip = clip
         self._sigma = sigma
-        # The key is a placeholder: `restart` reseeds this generator for each device and round.
+        # The key is a placeholder: the generator is reset for each device and round.
         self._generator = device_generator(bytes(16), Purpose.PRIVACY, 0)
 
     def __call__(self, objective: Objective, batch: TaskBatch) -> NDArray[Any]:
         noise = np.empty((len(batch.keys), len(batch.model)))
         for row, key in zip(noise, batch.keys, strict=True):
-            rng = restart(self._generator, key, Purpose.PRIVACY, batch.round)
+            rng = reset_generator(self._generator, key, Purpose.PRIVACY, batch.round)
             rng.standard_normal(out=row)
         noise *= self._clip * self._sigma
 

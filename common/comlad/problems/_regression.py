@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from comlad.config import NonNegativeFloat, require
 from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
-from comlad.errors import listed
+from comlad.errors import join_names
 from comlad.problems._linear_models import (
     LeastSquaresObjective,
     LinearModelObjective,
@@ -121,7 +121,7 @@ class LogisticRegression(SampleData):
         else:
             fix = regression_hint(classes) or 'use kind = "softmax-regression" for more classes'
         problem = f"logistic regression requires two classes, but found {len(classes)}"
-        raise data_error(source, f"{problem} ({listed(classes)}); {fix}", "mismatch")
+        raise data_error(source, f"{problem} ({join_names(classes)}); {fix}", "mismatch")
 
     def coefficients(self, model: Floats, features: int) -> Floats:
         """Return the weights of both classes for P = `features` features, shape (P + 1, 2).

@@ -19,7 +19,7 @@ from comlad.errors import ConfigError
 from comlad.problems._linear_models import LeastSquaresObjective, clipped_sum, row_products
 from comlad.problems._protocol import Floats, Indices, Objective
 from comlad.problems._subsets import array_error, required_arrays
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 
 # The number of a quadratic's coordinates to process at once, so that they fit in the cache.
 _BLOCK_COORDINATES = 8192
@@ -71,7 +71,7 @@ class LeastSquares(Validated):
         require(self.shared or self.samples >= subsets, "samples", self.samples, requirement)
 
         data_seed = seed if self.data_seed is None else self.data_seed
-        rng = run_generator(data_seed, RandomStream.DATA)
+        rng = server_generator(data_seed, RandomStream.DATA)
         features = rng.normal(0, self.dimension**-0.5, (self.samples, self.dimension))
         center = rng.normal(0, 1, self.dimension)
         solutions = center + self.heterogeneity * rng.normal(0, 1, (subsets, self.dimension))
@@ -234,7 +234,7 @@ class Quadratic(Validated):
     def load(self, subsets: int, seed: int) -> Data:
         require(subsets >= 3, "devices.count", subsets, "must be at least 3 for this problem")
         data_seed = seed if self.data_seed is None else self.data_seed
-        rng = run_generator(data_seed, RandomStream.DATA)
+        rng = server_generator(data_seed, RandomStream.DATA)
         # Send a random key rather than the seed, which would reveal every device's random numbers.
         key = rng.integers(2**63, size=2)
         return Data({"key": key, "subsets": np.array([subsets])})

@@ -22,7 +22,7 @@ from comlad.config import (
     write_fields,
 )
 from comlad.datasets import IGNORED, PADDING, Encoding
-from comlad.errors import ConfigError, listed
+from comlad.errors import ConfigError, join_names
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
 
@@ -159,7 +159,9 @@ class Trigger(Validated):
 
         name = encoding.classes[0] if self.target is None else str(self.target)
         index = encoding.class_indices(np.array([name])).item()
-        require(index >= 0, "target", self.target, f"must be a class: {listed(encoding.classes)}")
+        require(
+            index >= 0, "target", self.target, f"must be a class: {join_names(encoding.classes)}"
+        )
         return _FeatureStamp(positions, values, target=index, label=objective.label_of(index))
 
     def _check_keys(self, data: str, allowed: tuple[str, ...]) -> None:

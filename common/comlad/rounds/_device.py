@@ -17,7 +17,7 @@ from numpy.random import Generator
 from comlad.compression import Draws, Payload, compress_all
 from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, Steps, TaskBatch
-from comlad.rng import Purpose, device_generator, restarter
+from comlad.rng import Purpose, device_generator, generator_resetter
 from comlad.rounds._plan import Assignment
 from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
 
@@ -90,7 +90,7 @@ class DeviceGroup:
 
     def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
         """The random draws with which some devices compress; they restart in every call."""
-        restart = restarter(self._generator, Purpose.COMPRESSION, assignment.round)
+        restart = generator_resetter(self._generator, Purpose.COMPRESSION, assignment.round)
         return [
             Draws(partial(restart, self.keys[slot]), assignment.mask_key(slot)) for slot in slots
         ]

@@ -8,7 +8,7 @@ from comlad.config import require
 from comlad.coordinator import Devices
 from comlad.errors import ConfigError
 from comlad.problems import Objective
-from comlad.rng import RandomStream, device_key, run_generator
+from comlad.rng import RandomStream, device_key, server_generator
 
 _Groups = tuple[tuple[int, ...], ...]
 
@@ -62,7 +62,7 @@ def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[
     """The ids of the Byzantine devices. They depend on the round only with `redraw`."""
     if isinstance(devices.byzantine, tuple):
         return frozenset(devices.byzantine)
-    rng = run_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
+    rng = server_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
     return frozenset(rng.permutation(devices.count)[: devices.byzantine].tolist())
 
 

@@ -13,7 +13,7 @@ from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
 from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.steps import StepState
 
 _Indices = NDArray[np.intp]
@@ -170,7 +170,7 @@ def plan_round(
     extras: Extras = NO_EXTRAS,
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
-    rng = run_generator(method.seed, RandomStream.PLAN, state.round)
+    rng = server_generator(method.seed, RandomStream.PLAN, state.round)
     # The order of the draws is part of the result. `draw_tasks` repeats the first one.
     tasks, drawn_permutation = method.coding.draw(method.device_count, rng)
     plan_id = int(rng.integers(2**32))
@@ -210,7 +210,7 @@ def plan_round(
 
 def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
     """Draw T and p_t of a round exactly as `plan_round` does; both have shape (N,)."""
-    rng = run_generator(seed, RandomStream.PLAN, round)
+    rng = server_generator(seed, RandomStream.PLAN, round)
     return method.coding.draw(method.device_count, rng)
 
 

@@ -10,7 +10,7 @@ from comlad.aggregation import Context, aggregate_buffers
 from comlad.coordinator import Tally, TooFew
 from comlad.estimators import Vector
 from comlad.method import AggregatorInput, Skipped, is_finite
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds._plan import ServerState
 from comlad.rounds._replies import Replies
 
@@ -104,7 +104,7 @@ def _aggregator_input(
     method = replies.method
     plan = replies.plan
     # The generator is created on demand: most aggregators draw only to break ties, if at all.
-    generator = cache(partial(run_generator, method.seed, RandomStream.AGGREGATION, plan.round))
+    generator = cache(partial(server_generator, method.seed, RandomStream.AGGREGATION, plan.round))
     context = Context(
         f=tally.f,
         generator=generator,

@@ -19,7 +19,7 @@ from comlad.config import PositiveInt, Validated, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.problems import Data, Objective, Problem, Trigger
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds import RoundPlan, ServerState
 
 # Metric values by name. None stands for NaN or infinity, which JSON cannot represent.
@@ -120,7 +120,7 @@ class Evaluation(Validated):
         held_out_count = max((len(array) for array in data.held_out.values()), default=0)
         if max(training_count, held_out_count) <= self.samples:
             return whole
-        rng = run_generator(seed, RandomStream.EVALUATION)
+        rng = server_generator(seed, RandomStream.EVALUATION)
         return problem.objective(data.sampled(self.samples, rng))
 
 

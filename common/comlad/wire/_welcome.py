@@ -34,7 +34,7 @@ from comlad.problems import (
     Problem,
     Trigger,
 )
-from comlad.rng import RandomStream, device_key, run_key
+from comlad.rng import RandomStream, device_key, server_key
 from comlad.rounds import (
     Arithmetic,
     ArithmeticProbe,
@@ -246,7 +246,7 @@ def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
     if experiment.downlink.bits is not None:
         welcome.downlink_bits = experiment.downlink.bits
         if prepared.shares_initial_model:
-            welcome.initial_key = run_key(experiment.seed, RandomStream.INITIAL)
+            welcome.initial_key = server_key(experiment.seed, RandomStream.INITIAL)
     return welcome
 
 

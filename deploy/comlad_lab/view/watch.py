@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 
 from comlad.config import EXPIRY_WARNING_S, WATCHER_IDENTITY, check_address
-from comlad.errors import ComladError, listed
+from comlad.errors import ComladError, join_names
 from comlad.runs import (
     RunState,
     RunStatus,
@@ -179,7 +179,7 @@ def _straggler_texts(status: RunStatus) -> Iterator[str]:
     """List the devices that are late, that are stale, and that have no cached update."""
     late = [str(device.device) for device in status.devices if device.late]
     if late:
-        yield f"late: {listed(late)}"
+        yield f"late: {join_names(late)}"
 
     stale = [device for device in status.devices if device.staleness]
     if stale:
@@ -188,14 +188,14 @@ def _straggler_texts(status: RunStatus) -> Iterator[str]:
             f"device {device.device} by {device.staleness} (counted {device.counted:.0%})"
             for device in stale
         ]
-        yield f"stale: {listed(texts, most=3)}"
+        yield f"stale: {join_names(texts, max_count=3)}"
 
     uncached = []
     for device in status.devices:
         if device.counted is not None and device.staleness is None:
             uncached.append(f"device {device.device} (counted {device.counted:.0%})")
     if uncached:
-        yield f"no cached update: {listed(uncached, most=3)}"
+        yield f"no cached update: {join_names(uncached, max_count=3)}"
 
 
 def _faults_text(status: RunStatus) -> str:
@@ -315,4 +315,4 @@ def _expiring_text(status: RunStatus) -> str:
     soon = time.time() + EXPIRY_WARNING_S
     expiring = sorted((end, name) for name, end in status.certificates.items() if end < soon)
     dates = [f"{name} on {datetime.fromtimestamp(end, UTC):%Y-%m-%d}" for end, name in expiring]
-    return f"certificates expire: {listed(dates, most=3)}" if dates else ""
+    return f"certificates expire: {join_names(dates, max_count=3)}" if dates else ""

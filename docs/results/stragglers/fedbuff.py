@@ -23,7 +23,7 @@ from comlad.estimators import ESTIMATORS, Vector
 from comlad.experiment import Experiment, PreparedRun
 from comlad.method import Skipped
 from comlad.network import Delivery, Timeline
-from comlad.rng import RandomStream, run_generator
+from comlad.rng import RandomStream, server_generator
 from comlad.rounds import (
     DeviceState,
     ServerState,
@@ -136,7 +136,7 @@ class FedBuff(Validated):
             staleness = state.round - model_round
             scaled.append(vector / (1 + staleness) ** self.staleness_exponent)
 
-        rng = run_generator(experiment.seed, RandomStream.AGGREGATION, state.round)
+        rng = server_generator(experiment.seed, RandomStream.AGGREGATION, state.round)
         context = Context(self._tolerated(experiment), rng, previous=state.aggregate)
         aggregate = experiment.aggregator(np.array(scaled), context)
 

@@ -28,7 +28,7 @@ from comlad.compression import (
 from comlad.compression._chain import Chain
 from comlad.config import overrides_without
 from comlad.errors import MessageError
-from comlad.rng import Purpose, device_generator, restart
+from comlad.rng import Purpose, device_generator, reset_generator
 
 DATA_INDEPENDENT: list[Any] = [
     RandomSparsification(0.3),
@@ -45,7 +45,9 @@ def shared_draws(count: int) -> list[Draws]:
     """Draws that share one generator, as the devices of a process do."""
     generator = device_generator(bytes(16), Purpose.COMPRESSION, 0)
     keys = [bytes([device]) * 16 for device in range(count)]
-    return [Draws(partial(restart, generator, key, Purpose.COMPRESSION, 1), key) for key in keys]
+    return [
+        Draws(partial(reset_generator, generator, key, Purpose.COMPRESSION, 1), key) for key in keys
+    ]
 
 
 def contents(payloads: Sequence[Payload]) -> list[tuple[bytes, bytes, list[float], Any]]:

@@ -16,7 +16,7 @@ from comlad.estimators import ESTIMATORS, LocalGradient
 from comlad.estimators._unbiased import WorkerMomentum
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import FiniteSumObjective
-from comlad.rng import Purpose, RandomStream, device_generator, device_key, run_generator
+from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
 
 ROUNDS = 80
 DEVICES = 4
@@ -123,7 +123,7 @@ def is_full_round(estimator: dict[str, Any], t: int) -> bool:
 
 def draws_of_the_plan(t: int) -> Generator:
     """The server's random draws of a round, after it has drawn the plan's id."""
-    rng = run_generator(SEED, RandomStream.PLAN, t)
+    rng = server_generator(SEED, RandomStream.PLAN, t)
     rng.integers(2**32)
     return rng
 

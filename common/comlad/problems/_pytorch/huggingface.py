@@ -13,7 +13,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, require, write_fields
-from comlad.errors import listed
+from comlad.errors import join_names
 from comlad.problems._neural_network import blaming, setting_error
 from comlad.problems._pretrained import Lora, Pretrained, check_model_files
 from comlad.problems._pytorch.network import new_module
@@ -80,7 +80,7 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
     if classes:
         uninitialized -= set(head_parameters(module))
     if uninitialized:
-        reason = f"lacks weights that {auto_class} requires: {listed(sorted(uninitialized))}"
+        reason = f"lacks weights that {auto_class} requires: {join_names(sorted(uninitialized))}"
         raise setting_error("model", name, reason, "missing")
     return module
 
@@ -210,7 +210,7 @@ def _lora_targets(module: Any, lora: Lora) -> list[str]:
         return adaptable
 
     short_names = {name.split(".")[-1] for name in adaptable}
-    reason = f"match no layer of the model; choose from {listed(sorted(short_names))}"
+    reason = f"match no layer of the model; choose from {join_names(sorted(short_names))}"
     raise setting_error("lora.targets", unknown, reason, "unknown-name")
 
 
@@ -227,7 +227,7 @@ def _check_lora_targets(module: Any, targets: list[str]) -> None:
     shared = [name for name, parameter in parameters.items() if uses[id(parameter)] > 1]
     tied = [name for name in shared if is_adapted(name)]
     requirement = "must not include tied weights"
-    hint = f"{listed(tied)} is tied to another layer"
+    hint = f"{join_names(tied)} is tied to another layer"
     require(not tied, "lora.targets", targets, requirement, hint, code="conflict")
 
     grouped = [
@@ -236,7 +236,7 @@ def _check_lora_targets(module: Any, targets: list[str]) -> None:
         if _is_grouped(layer) and is_adapted(f"{name}.weight")
     ]
     requirement = "must not include grouped convolutions"
-    hint = f'use "all", or omit {listed(grouped)}'
+    hint = f'use "all", or omit {join_names(grouped)}'
     require(not grouped, "lora.targets", targets, requirement, hint, code="conflict")
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from comlad.config import loaded_function
-from comlad.errors import ConfigError, listed
+from comlad.errors import ConfigError, join_names
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
@@ -215,7 +215,7 @@ class FlatModule:
         if self._untrained:
             problem = "these trainable parameters got no gradient from a trial batch"
             fix = "use them in the loss, or freeze them"
-            _warn_once(f"{self._name}: {problem}: {listed(self._untrained)}; {fix}")
+            _warn_once(f"{self._name}: {problem}: {join_names(self._untrained)}; {fix}")
         return module.to(self.device)
 
     def _try_mode(self, module: Any, *, training: bool) -> Snapshot:
