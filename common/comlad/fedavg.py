@@ -19,12 +19,12 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.aggregation import (
-    SAMPLE_COUNT,
+    SAMPLE_COUNT_REQUIREMENT,
     Aggregation,
     Context,
     Weighting,
     aggregate_buffers,
-    check_tolerance,
+    check_byzantine_bound,
     is_sample_count,
     tolerated_count,
     trimmed_averages,
@@ -194,7 +194,7 @@ class RobustAveraging(Validated):
     rng: Generator | int | None = None
 
     def __post_init__(self) -> None:
-        check_tolerance("f", self.f)
+        check_byzantine_bound("f", self.f)
         Validated.__post_init__(self)
         for key, value in (("samples", self.certified), ("cap", self.cap)):
             if value is not None and not self.is_weighted:
@@ -203,7 +203,13 @@ class RobustAveraging(Validated):
         self._certified: dict[Any, int] = {}
         for client, count in (self.certified or {}).items():
             hint = f"check the entry for {client!r}"
-            require(is_sample_count(count), "samples", count, f"must be {SAMPLE_COUNT}", hint)
+            require(
+                is_sample_count(count),
+                "samples",
+                count,
+                f"must be {SAMPLE_COUNT_REQUIREMENT}",
+                hint,
+            )
             self._certified[client] = int(count)
 
         self._rng = np.random.default_rng(self.rng)
@@ -240,7 +246,7 @@ class RobustAveraging(Validated):
         if count is None:
             raise MessageError(f"{key}, the number of samples, is missing", key=key, code="missing")
         if not is_sample_count(count):
-            message = f"{key} must be {SAMPLE_COUNT}, but is {reprlib.repr(count)}"
+            message = f"{key} must be {SAMPLE_COUNT_REQUIREMENT}, but is {reprlib.repr(count)}"
             raise MessageError(message, key=key)
         self._reported.setdefault(client, int(count))
 
@@ -365,11 +371,13 @@ class RobustAveraging(Validated):
     def _weights(self) -> tuple[NDArray[np.int64], int]:
         """The weights of the accepted replies, and the weight that may be Byzantine."""
         weighting = self._weighting()
-        return weighting.of_devices(sorted(self.accepted)), weighting.byzantine(self._rejected)
+        return weighting.weights_of(sorted(self.accepted)), weighting.byzantine_weight(
+            self._rejected
+        )
 
     def _weighting(self) -> Weighting:
         if not self.is_weighted:
-            return Weighting.of(dict.fromkeys(self.sampled, 1), self.f)
+            return Weighting.from_counts(dict.fromkeys(self.sampled, 1), self.f)
 
         reported = {
             client: self._reported[client] for client in self.sampled if client in self._reported
@@ -379,7 +387,9 @@ class RobustAveraging(Validated):
         if f >= 1 and not self._certified:
             rejected_without_count = self._rejected - reported.keys()
             f = max(f - len(rejected_without_count), 0)
-        return Weighting.of(reported, f, certified=self._certified, cap=self.cap, noun=self.noun)
+        return Weighting.from_counts(
+            reported, f, certified=self._certified, cap=self.cap, noun=self.noun
+        )
 
 
 def common_metrics(

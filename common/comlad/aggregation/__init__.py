@@ -48,13 +48,18 @@ from comlad.aggregation._reweighting import (
     MaximumCorrentropy,
 )
 from comlad.aggregation._subsets import MDA, SMEA
-from comlad.aggregation._weighting import SAMPLE_COUNT, Weighting, check_tolerance, is_sample_count
+from comlad.aggregation._weighting import (
+    SAMPLE_COUNT_REQUIREMENT,
+    Weighting,
+    check_byzantine_bound,
+    is_sample_count,
+)
 from comlad.config import Registry
 
 __all__ = [
     "AGGREGATORS",
     "PREAGGREGATORS",
-    "SAMPLE_COUNT",
+    "SAMPLE_COUNT_REQUIREMENT",
     "AdaptiveRobustClipping",
     "Aggregation",
     "Aggregator",
@@ -75,7 +80,7 @@ __all__ = [
     "Weighting",
     "aggregate",
     "aggregate_buffers",
-    "check_tolerance",
+    "check_byzantine_bound",
     "is_sample_count",
     "squared_distances_to",
     "tolerated_count",

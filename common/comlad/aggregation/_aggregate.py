@@ -17,7 +17,12 @@ from comlad.aggregation._aggregation import Aggregation, non_finite_rows
 from comlad.aggregation._coordinate_wise import TrimmedMean
 from comlad.aggregation._copies import order_statistic, tolerated_count, total_weight
 from comlad.aggregation._protocol import Aggregator, Context
-from comlad.aggregation._weighting import SAMPLE_COUNT, Weighting, check_tolerance, is_sample_count
+from comlad.aggregation._weighting import (
+    SAMPLE_COUNT_REQUIREMENT,
+    Weighting,
+    check_byzantine_bound,
+    is_sample_count,
+)
 from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.tensors import to_array, to_type_of
@@ -64,7 +69,7 @@ def aggregate(
     """
     matrix = to_array("vectors", vectors)
     require(matrix.ndim == 2, "vectors.shape", matrix.shape, "must be (n, Q) for n devices")
-    check_tolerance("f", f)
+    check_byzantine_bound("f", f)
     if previous is not None:
         previous = to_array("previous", previous).astype(np.float64, copy=False)
         shape = matrix.shape[1:]
@@ -79,12 +84,14 @@ def aggregate(
         previous=previous,
     )
     if weights is not None:
-        weighting = Weighting.of(_sample_counts(weights, n), f, noun="vector", are_measured=True)
+        weighting = Weighting.from_counts(
+            _sample_counts(weights, n), f, noun="vector", are_trusted=True
+        )
         aggregation.check_weighted()
         weighting.check(aggregation, "f")
         # From here on, `context.f` counts samples instead of vectors.
-        byzantine_weight = weighting.byzantine()
-        context = replace(context, f=byzantine_weight, weights=weighting.of_devices(range(n)))
+        byzantine_weight = weighting.byzantine_weight()
+        context = replace(context, f=byzantine_weight, weights=weighting.weights_of(range(n)))
 
     unit = "vectors" if weights is None else "samples"
     total = context.count(matrix)  # the number of vectors, or of samples if there are weights
@@ -115,7 +122,7 @@ def _sample_counts(weights: ArrayLike, n: int) -> dict[int, int]:
     counts = {}
     for row, count in enumerate(np.asarray(weights).tolist()):
         if not is_sample_count(count):
-            message = f"weights[{row}] must be {SAMPLE_COUNT}, but is {count!r}"
+            message = f"weights[{row}] must be {SAMPLE_COUNT_REQUIREMENT}, but is {count!r}"
             raise ConfigError(message, key="weights")
         counts[row] = int(count)
     return counts

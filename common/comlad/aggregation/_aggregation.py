@@ -122,7 +122,7 @@ class Aggregation:
             n, f = component.output_counts(n, f)
         return self.rule.shortfall(n, f)
 
-    def sample_shortfall(self, total: int, byzantine: int) -> str | None:
+    def weighted_shortfall(self, total: int, byzantine: int) -> str | None:
         """Like `shortfall`, but count samples instead of vectors.
 
         Args:
@@ -136,7 +136,7 @@ class Aggregation:
             )
         return self.shortfall(total, byzantine)
 
-    def shortfall_of(self, vectors: Vectors, context: Context) -> str | None:
+    def matrix_shortfall(self, vectors: Vectors, context: Context) -> str | None:
         """Return an error message if this particular matrix cannot be aggregated; otherwise None.
 
         The non-finite rows are dropped first. The message reports that too few vectors or samples
@@ -147,7 +147,7 @@ class Aggregation:
         if trusted is not None and context.devices is not None and trusted not in context.devices:
             return f"there is no vector from the trusted device {trusted}"
         if context.weights is not None:
-            return self.sample_shortfall(context.count(vectors), context.f)
+            return self.weighted_shortfall(context.count(vectors), context.f)
         return self.shortfall(len(vectors), context.f)
 
     def largest_f(self, n: int, most: int, least: int) -> int:
@@ -287,8 +287,8 @@ class Aggregation:
         return np.asarray(aggregate, np.float64)
 
     @property
-    def reads_rows(self) -> bool:
-        """True if the aggregation accepts the lazy matrix type `Rows`, through `by_blocks`.
+    def accepts_lazy_rows(self) -> bool:
+        """True if `aggregate_lazy_rows` may be called with the lazy matrix type `Rows`.
 
         This requires a coordinate-wise aggregator and at most one pre-aggregator, all built in.
         """
@@ -301,10 +301,10 @@ class Aggregation:
         )
         return is_builtin and is_coordinate_wise and len(self.before) <= 1
 
-    def by_blocks(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
+    def aggregate_lazy_rows(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
         """Aggregate a lazy matrix without ever holding all of its columns in memory.
 
-        Call this method only if `reads_rows` is true.
+        Call this method only if `accepts_lazy_rows` is true.
 
         Args:
             rows: The finite vectors, shape (n, Q).
@@ -355,7 +355,7 @@ class Aggregation:
             n, f = component.output_counts(n, f)
         return n, f
 
-    def simplified(self, context: Context, n: int) -> Context:
+    def drop_equal_weights(self, context: Context, n: int) -> Context:
         """Return the context without its weights if they are all equal.
 
         The context is returned unchanged if the weights differ, or if its n vectors would be too
@@ -370,13 +370,13 @@ class Aggregation:
         return unweighted
 
     def _checked(self, vectors: Matrix, context: Context) -> Context:
-        """Return the `simplified` context; raise ConfigError if n, f or the weights are invalid."""
+        """Raise ConfigError if n, f or the weights are invalid; then `drop_equal_weights`."""
         if context.weights is None:
             self.check(len(vectors), context.f)
             return context
         self.check_weighted()
-        require_enough(self.sample_shortfall(context.count(vectors), context.f))
-        return self.simplified(context, len(vectors))
+        require_enough(self.weighted_shortfall(context.count(vectors), context.f))
+        return self.drop_equal_weights(context, len(vectors))
 
 
 def _preaggregate(

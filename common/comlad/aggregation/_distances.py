@@ -182,15 +182,15 @@ def squared_distances(vectors: Matrix, weights: Weights | None = None) -> Floats
 
 
 def distance_blocks(
-    vectors: Matrix, weights: Weights | None = None, *, only_order: bool = False
+    vectors: Matrix, weights: Weights | None = None, *, for_ranking_only: bool = False
 ) -> Iterator[tuple[slice, Floats]]:
     """Yield the matrix `squared_distances` in blocks, so that it need not fit in memory.
 
     Args:
         vectors: The matrix, shape (n, Q).
         weights: The sample count of each row, or None.
-        only_order: If true, the entries of a row need not be the distances. They only sort in the
-            same order, with the diagonal entry first.
+        for_ranking_only: If true, the entries of a row need not be the distances. They only
+            sort in the same order, with the diagonal entry first.
 
     Yields:
         A slice of m consecutive rows, and their entries, shape (m, n).
@@ -198,7 +198,7 @@ def distance_blocks(
     n = len(vectors)
     gram = _gram(vectors, weights)
     squared_norms = gram.diagonal().copy()
-    can_omit_row_norm = only_order and max(squared_norms.tolist()) < _LARGEST_SQUARE
+    can_omit_row_norm = for_ranking_only and max(squared_norms.tolist()) < _LARGEST_SQUARE
     blocks = gram.blocks() if isinstance(gram, FactoredGram) else [(slice(0, n), gram)]
 
     for rows, block in blocks:
@@ -208,7 +208,7 @@ def distance_blocks(
             distances += squared_norms
         else:
             distances = _distances(block, squared_norms, rows)
-        if only_order:
+        if for_ranking_only:
             _fill_diagonal(distances, rows, n, -np.inf)
         yield rows, distances
 

@@ -76,7 +76,7 @@ class NearestNeighborMixing(Component):
         """
         count = self._checked_count(vectors, context) - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
-        for rows, distances in distance_blocks(vectors, context.weights, only_order=True):
+        for rows, distances in distance_blocks(vectors, context.weights, for_ranking_only=True):
             if context.weights is None:
                 share = vectors.dtype.type(1 / count)
                 yield rows, _mark_smallest(distances, count, draw_order) * share

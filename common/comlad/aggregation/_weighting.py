@@ -20,7 +20,7 @@ from comlad.config import require
 from comlad.errors import ConfigError
 
 # The description of a valid sample count, for error messages.
-SAMPLE_COUNT = "an integer from 1 to 2^53"
+SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
 
 _LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
 _MAX_SIMILAR_WARNINGS = 10  # the maximum number of devices that get the same warning
@@ -51,7 +51,7 @@ class Weighting:
     has_default_cap: bool
 
     @classmethod
-    def of(
+    def from_counts(
         cls,
         reported: Mapping[Any, int],
         tolerate: int | float,
@@ -59,7 +59,7 @@ class Weighting:
         cap: float | None = None,
         *,
         noun: str = "device",
-        are_measured: bool = False,
+        are_trusted: bool = False,
         caps_by_default: bool = False,
     ) -> "Weighting":
         """Weight each device by the minimum of its reported and its certified sample count.
@@ -72,7 +72,7 @@ class Weighting:
             cap: The maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
                 arXiv 2004.04986).
             noun: The word for a device in messages.
-            are_measured: True if the caller has counted the samples itself, so that the counts can
+            are_trusted: True if the caller has counted the samples itself, so that the counts can
                 be trusted.
             caps_by_default: Apply `_default_cap` if `tolerate` is a positive number of devices,
                 and nothing else limits the counts.
@@ -88,7 +88,7 @@ class Weighting:
             if device not in overstated:
                 weights[device] = count
 
-        are_verified = are_measured or bool(certified)
+        are_verified = are_trusted or bool(certified)
         tolerates_devices = isinstance(tolerate, Integral) and tolerate > 0
         has_default_cap = caps_by_default and tolerates_devices and not are_verified and cap is None
         if has_default_cap and weights:
@@ -116,7 +116,7 @@ class Weighting:
         """W, the sum of all weights."""
         return sum(self.weights.values())
 
-    def byzantine(self, faulty: Iterable[Any] = ()) -> int:
+    def byzantine_weight(self, faulty: Iterable[Any] = ()) -> int:
         """Return the weight F that may be Byzantine.
 
         The devices in `faulty` are already known to be Byzantine, so their weights are subtracted.
@@ -129,7 +129,7 @@ class Weighting:
         faulty_weight = sum(self.weights.get(device, 0) for device in faulty)
         return max(weight - faulty_weight, 0)
 
-    def of_devices(self, devices: Iterable[Any]) -> Weights:
+    def weights_of(self, devices: Iterable[Any]) -> Weights:
         """Return an array of the given devices' weights, in the same order, for a `Context`.
 
         Raises:
@@ -146,7 +146,7 @@ class Weighting:
         `key` is the name under which the user sets `tolerate`.
         """
         total = self.total
-        byzantine = self.byzantine()
+        byzantine = self.byzantine_weight()
         noun = self.noun
         if total >= 2**63:
             return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
@@ -219,7 +219,7 @@ class Weighting:
             return limited
 
         general = []
-        if warning := aggregation.warning(self.total, self.byzantine(), "samples"):
+        if warning := aggregation.warning(self.total, self.byzantine_weight(), "samples"):
             general.append(warning)
         if self.is_unbounded:
             general.append(
@@ -253,17 +253,17 @@ class Weighting:
     def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
         """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
         if aggregation.uses_f:
-            return self.byzantine() if self.tolerate else None
+            return self.byzantine_weight() if self.tolerate else None
         removed_count = getattr(aggregation.rule, "removed_count", None)
         if removed_count is None:
             return None
-        return int(removed_count(self.total, self.byzantine()))
+        return int(removed_count(self.total, self.byzantine_weight()))
 
     def _percent(self, weight: int) -> str:
         return f"{100 * weight / max(self.total, 1):.3g} %"
 
 
-def check_tolerance(key: str, value: Any) -> None:
+def check_byzantine_bound(key: str, value: Any) -> None:
     """Raise ConfigError unless `value` is a valid f: a count, or a fraction below 0.5.
 
     `key` is the name of the setting in the error message.

@@ -14,8 +14,8 @@ coordinate q. Two constants bound the error of a compressor:
 from comlad.compression._chain import (
     chain_compressors,
     chain_stages,
-    exact_stages,
     keep_for_bits,
+    stages_with_integer_keep,
 )
 from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import Identity, Natural
@@ -63,7 +63,6 @@ __all__ = [
     "compress_all",
     "decode_indices",
     "encode_indices",
-    "exact_stages",
     "keep_for_bits",
     "mask_for",
     "mask_scope",
@@ -71,6 +70,7 @@ __all__ = [
     "max_index_bytes",
     "preserved_structure",
     "read_all",
+    "stages_with_integer_keep",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

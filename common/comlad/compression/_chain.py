@@ -196,7 +196,7 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
     return (compressor,)
 
 
-def exact_stages(compressor: Compressor, dimension: int) -> list[Compressor]:
+def stages_with_integer_keep(compressor: Compressor, dimension: int) -> list[Compressor]:
     """Return the stages of a compressor, with a fractional `keep` converted to an integer.
 
     The server sends these stages to the devices. A client in a different programming language might

@@ -6,7 +6,12 @@ from functools import cache
 from math import comb, inf
 from typing import Literal
 
-from comlad.aggregation import SAMPLE_COUNT, check_tolerance, is_sample_count, tolerated_count
+from comlad.aggregation import (
+    SAMPLE_COUNT_REQUIREMENT,
+    check_byzantine_bound,
+    is_sample_count,
+    tolerated_count,
+)
 from comlad.config import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -139,7 +144,7 @@ class Devices(Validated):
         require(f >= 0, "byzantine", f, "must be at least 0")
         require(2 * f < count, "byzantine", f, minority)
         if isinstance(self.tolerate, float):
-            check_tolerance("tolerate", self.tolerate)
+            check_byzantine_bound("tolerate", self.tolerate)
         require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
         require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
 
@@ -164,7 +169,7 @@ class Devices(Validated):
         count = self.count
         if self.samples is not None:
             are_counts = all(is_sample_count(samples) for samples in self.samples)
-            requirement = f"must have {count} entries, each {SAMPLE_COUNT}"
+            requirement = f"must have {count} entries, each {SAMPLE_COUNT_REQUIREMENT}"
             require(len(self.samples) == count and are_counts, "samples", self.samples, requirement)
         if self.cap is not None:
             require(1 / count <= self.cap <= 1, "cap", self.cap, f"must be from 1/{count} to 1")

@@ -227,19 +227,19 @@ class TallyPolicy:
         faulty = cohort.rejected.keys() | (cohort.distrusted - cohort.accepted)
         if self.devices.missing == "fault":
             faulty |= cohort.uncounted
-        byzantine = weighting.byzantine(faulty)
+        byzantine = weighting.byzantine_weight(faulty)
         counted = tuple(sorted(cohort.counted))
         total = sum(weighting.weights[device] for device in counted)
 
-        if reason := aggregation.sample_shortfall(total, byzantine):
+        if reason := aggregation.weighted_shortfall(total, byzantine):
             return TooFew(reason)
         # Even an aggregator without an f must not lose its honest majority to an outage.
-        had_majority = 2 * weighting.byzantine() < weighting.total
+        had_majority = 2 * weighting.byzantine_weight() < weighting.total
         if had_majority and 2 * byzantine >= total:
             return TooFew(
                 f"{byzantine:,} of the {total:,} samples behind these updates may be Byzantine"
             )
-        return Tally(counted, byzantine, weighting.of_devices(counted))
+        return Tally(counted, byzantine, weighting.weights_of(counted))
 
     def _without_excluded(self, weighting: Weighting, cohort: Cohort) -> Weighting:
         """Drop the weights of excluded devices, so that a false count does not outlive a ban."""

@@ -184,8 +184,8 @@ class Experiment:
         is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified = dict(enumerate(devices.samples or ()))
-        return Weighting.of(
-            stated, tolerate, certified, devices.cap, are_measured=is_central, caps_by_default=True
+        return Weighting.from_counts(
+            stated, tolerate, certified, devices.cap, are_trusted=is_central, caps_by_default=True
         )
 
     def load_data(self) -> Data:

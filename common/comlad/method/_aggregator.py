@@ -141,7 +141,7 @@ class RoundAggregator:
             # placeholder with the same number of rows saves it a scan of the vectors.
             device_count = len(context.devices or ())
             rows = np.zeros((device_count, 1))
-        reason = self.aggregation.shortfall_of(rows, context)
+        reason = self.aggregation.matrix_shortfall(rows, context)
         if reason is not None:
             return Aggregate(Skipped(reason))
 
@@ -188,7 +188,7 @@ def round_aggregator(
             return _MaskAggregator(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
-    if dense.width >= _MIN_LONG_WIDTH and aggregation.reads_rows:
+    if dense.width >= _MIN_LONG_WIDTH and aggregation.accepts_lazy_rows:
         return _BlockAggregator(**settings)
     return dense
 
@@ -257,7 +257,7 @@ class _BlockAggregator(RoundAggregator):
 
     def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
         rows = Rows(vectors, self.width, self.dtype)
-        values = self.aggregation.by_blocks(rows, context, self._empty_aggregate())
+        values = self.aggregation.aggregate_lazy_rows(rows, context, self._empty_aggregate())
         distances = _distances(rows, values) if measure else ()
         return Aggregate(values, is_scratch=True, distances=distances)
 

@@ -113,7 +113,7 @@ def _aggregator_input(
         weights=tally.weights,
     )
     return AggregatorInput(
-        context=method.aggregator.aggregation.simplified(context, len(tally.devices)),
+        context=method.aggregator.aggregation.drop_equal_weights(context, len(tally.devices)),
         seed=method.seed,
         round=plan.round,
         tasks=plan.tasks,

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
-from comlad.compression import COMPRESSORS, Compressor, chain_compressors, exact_stages
+from comlad.compression import COMPRESSORS, Compressor, chain_compressors, stages_with_integer_keep
 from comlad.config import Registry, load_server_references, read_fields, without_directories
 from comlad.datasets import (
     SCALE_KEYS,
@@ -218,7 +218,7 @@ def encode_welcome(
 def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
     """The fields of Welcome that are the same for all processes."""
     experiment = prepared.experiment
-    stages = exact_stages(experiment.compressor, prepared.method.width)
+    stages = stages_with_integer_keep(experiment.compressor, prepared.method.width)
     welcome = pb.Welcome(
         device_count=experiment.devices.count,
         dimension=prepared.objective.dimension,

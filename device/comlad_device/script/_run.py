@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from comlad.aggregation import SAMPLE_COUNT, is_sample_count
+from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, named_numbers, total_size, views
@@ -259,7 +259,13 @@ class Round:
 
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
-        require(is_sample_count(samples), "samples", samples, f"must be {SAMPLE_COUNT}", hint)
+        require(
+            is_sample_count(samples),
+            "samples",
+            samples,
+            f"must be {SAMPLE_COUNT_REQUIREMENT}",
+            hint,
+        )
 
         count = int(samples)
         earlier = self._run._samples

@@ -148,8 +148,8 @@ def test_reports_a_trusted_device_whose_vector_is_not_finite() -> None:
     monna = Aggregation.of({"kind": "monna", "trusted": 1})
     devices = Context(1, fresh_rng(), (0, 1, 2))
 
-    assert monna.shortfall_of(np.array([[0.0], [1], [np.nan]]), devices) is None
-    assert monna.shortfall_of(np.array([[0.0], [np.nan], [1]]), devices) is not None
+    assert monna.matrix_shortfall(np.array([[0.0], [1], [np.nan]]), devices) is None
+    assert monna.matrix_shortfall(np.array([[0.0], [np.nan], [1]]), devices) is not None
 
 
 @pytest.mark.parametrize("base", [object, Median])

@@ -147,7 +147,7 @@ def test_an_aggregator_without_a_weighted_version_names_the_way_out(
 def test_krum_counts_copies_if_equally_weighted_vectors_are_too_few(kind: str) -> None:
     case = np.array([[0.0], [1], [5]]), [10, 10, 10], 10
 
-    assert Aggregation.of(kind).sample_shortfall(30, 10) is None
+    assert Aggregation.of(kind).weighted_shortfall(30, 10) is None
     assert 0 <= weighted(kind, *case)[0] <= 1
 
 

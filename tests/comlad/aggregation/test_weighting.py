@@ -19,15 +19,15 @@ CLIPPED = Aggregation.of({"before": [{"kind": "clipping", "limit": "median"}]})
     [(0, [], 0), (0.18, [], 61), (1, [], 188), (2, [], 248), (0.18, [4, 7], 43), (0.18, [0], 0)],
 )
 def test_f_is_a_share_or_the_largest(tolerate: float, faulty: list[int], weight: int) -> None:
-    assert Weighting.of(SITES, tolerate).byzantine(faulty) == weight
+    assert Weighting.from_counts(SITES, tolerate).byzantine_weight(faulty) == weight
 
 
 def test_a_share_is_not_lost_to_rounding() -> None:
-    assert Weighting.of({0: 29, 1: 71}, 0.29).byzantine() == 29
+    assert Weighting.from_counts({0: 29, 1: 71}, 0.29).byzantine_weight() == 29
 
 
 def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> None:
-    weighting = Weighting.of(SITES, 1, SITES)
+    weighting = Weighting.from_counts(SITES, 1, SITES)
 
     weighting.check(CLIPPED, "tolerate")
     with raises("invalid-value", "devices.tolerate") as caught:
@@ -38,7 +38,7 @@ def test_refuses_to_tolerate_half_of_the_samples_if_the_aggregator_uses_f() -> N
 
 
 def test_names_the_devices_that_the_aggregator_must_trust() -> None:
-    weighting = Weighting.of(SITES, 0.1, SITES)
+    weighting = Weighting.from_counts(SITES, 0.1, SITES)
 
     assert weighting.unprotected(TRIMMED) == [0, 1, 2]
     assert weighting.unprotected(CLIPPED) == [0]
@@ -47,7 +47,7 @@ def test_names_the_devices_that_the_aggregator_must_trust() -> None:
 
 
 def test_a_share_as_trim_takes_the_place_of_f() -> None:
-    weighting = Weighting.of(SITES, 0.18)
+    weighting = Weighting.from_counts(SITES, 0.18)
     rule = Aggregation.of({"kind": "phocas", "trim": 0.1})
 
     assert weighting.unprotected(rule) == [0, 1, 2]
@@ -55,24 +55,24 @@ def test_a_share_as_trim_takes_the_place_of_f() -> None:
 
 
 def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
-    weighting = Weighting.of(SITES | {7: 10**9}, 1)
+    weighting = Weighting.from_counts(SITES | {7: 10**9}, 1)
     remedy = "`samples`"
 
     assert remedy in weighting.warnings(CLIPPED)[0]
-    assert Weighting.of(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
+    assert Weighting.from_counts(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
     assert re.search(f"device 7 .*{remedy}", weighting.shortfall(TRIMMED, "tolerate") or "")
 
 
 def test_refuses_weights_whose_sum_overflows() -> None:
     assert "2^63" in (
-        Weighting.of(dict.fromkeys(range(1024), 2**53), 0).shortfall(TRIMMED, "f") or ""
+        Weighting.from_counts(dict.fromkeys(range(1024), 2**53), 0).shortfall(TRIMMED, "f") or ""
     )
     with raises("invalid-value"):
         aggregate(np.ones((1024, 1)), "median", 0, weights=[2**53] * 1024)
 
 
 def test_takes_the_lesser_of_the_stated_and_the_certified_number() -> None:
-    weighting = Weighting.of({0: 9, 1: 5000}, 1, certified={0: 10, 1: 11, 2: 12})
+    weighting = Weighting.from_counts({0: 9, 1: 5000}, 1, certified={0: 10, 1: 11, 2: 12})
 
     assert weighting.weights == {0: 9, 1: 11, 2: 12}
     (warning,) = weighting.warnings(TRIMMED)
@@ -83,7 +83,7 @@ def test_takes_the_lesser_of_the_stated_and_the_certified_number() -> None:
 def test_with_a_cap_no_stated_number_exceeds_f(stated: int, limit: int) -> None:
     samples = SITES | {7: stated}
 
-    weighting = Weighting.of(samples, 0.3, cap=0.3)
+    weighting = Weighting.from_counts(samples, 0.3, cap=0.3)
 
     assert weighting.weights == {device: min(count, limit) for device, count in samples.items()}
     assert weighting.unprotected(TRIMMED) == []

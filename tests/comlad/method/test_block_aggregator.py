@@ -48,9 +48,11 @@ def test_rows_give_the_aggregate_of_their_matrix(
     width = matrix.shape[1]
     context = Context(1, fresh_rng, weights=weights and np.array(weights))
 
-    found = aggregation.by_blocks(Rows(vectors, width, matrix.dtype), context, np.empty(width))
+    found = aggregation.aggregate_lazy_rows(
+        Rows(vectors, width, matrix.dtype), context, np.empty(width)
+    )
 
-    assert aggregation.reads_rows
+    assert aggregation.accepts_lazy_rows
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=100 * np.finfo(dtype).eps)
 
 
@@ -68,7 +70,7 @@ def test_mixed_rows_give_the_aggregate_of_their_matrix(
     aggregation = Aggregation.of(NNM | {"kind": rule})
     context = Context(f, fresh_rng)
 
-    found = aggregation.by_blocks(rows, context, np.empty(matrix.shape[1]))
+    found = aggregation.aggregate_lazy_rows(rows, context, np.empty(matrix.shape[1]))
 
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=1e-13)
 

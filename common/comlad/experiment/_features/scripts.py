@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from comlad.aggregation import SAMPLE_COUNT, is_sample_count
+from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.compression import Buffer
 from comlad.coordinator import Coordinator, events
 from comlad.datasets import weights_by_samples
@@ -50,7 +50,7 @@ class _SampleCounts(RoundHook):
         trailer = indices[-SAMPLES_TRAILER_BYTES:]
         count = int.from_bytes(trailer, "little")
         if len(trailer) < SAMPLES_TRAILER_BYTES or not is_sample_count(count):
-            reason = f"the reply must end with its number of samples, {SAMPLE_COUNT}"
+            reason = f"the reply must end with its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
             raise MessageError(reason, key="indices")
         self._coordinator.handle(events.Claimed({device: count}))
         return indices[:-SAMPLES_TRAILER_BYTES]

@@ -20,7 +20,7 @@ class SampleWeights(Feature):
         aggregation = self.experiment.aggregator
         weights = {
             "by_device": {str(device): weight for device, weight in weighting.weights.items()},
-            "tolerated": weighting.byzantine(),
+            "tolerated": weighting.byzantine_weight(),
             "unprotected": weighting.unprotected(aggregation),
             "overstated": sorted(weighting.overstated),
             "capped": sorted(weighting.capped),
