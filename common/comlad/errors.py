@@ -1,4 +1,4 @@
-"""The exceptions that comlad raises, grouped by who caused them.
+"""The exceptions that comlad raises, and their error codes.
 
 The message of an error is for people and may change. Programs and tests use its `code` and `key`.
 """
@@ -21,7 +21,7 @@ ErrorCode = Literal[
     "exists",  # continuing would overwrite a result
     "mismatch",  # two things that must agree differ, such as a checkpoint and the experiment
     "not-installed",  # an optional package or program is required
-    "unavailable",  # an address, a permission or a resource of this machine
+    "unavailable",  # this machine cannot provide an address, a permission or a resource
     # Messages from a peer.
     "wrong-size",
     "not-finite",
@@ -29,8 +29,8 @@ ErrorCode = Literal[
     # Runs.
     "too-few-replies",
     "diverged",
-    "stopped",
-    "failed",
+    "stopped",  # a run, a process or a connection was ended before it had finished
+    "failed",  # any failure that has no more specific code
 ]
 
 
@@ -90,7 +90,7 @@ class MessageError(ComladError):
 
 
 class RoundError(ComladError):
-    """A run that ends before its last round, for example because the model diverged."""
+    """The run cannot complete its remaining rounds, for example because the model diverged."""
 
 
 class AttackError(ComladError):

@@ -330,7 +330,7 @@ class RobustAveraging(Validated):
         missing = sampled - n - len(self._rejected)
         weights, f = self._weights()
         f_if_missing_are_byzantine = max(f - missing, 0)
-        return weights, self.aggregation.largest_f(n, most=f, least=f_if_missing_are_byzantine)
+        return weights, self.aggregation.largest_f(n, max_f=f, min_f=f_if_missing_are_byzantine)
 
     def _check_weighting(self) -> None:
         """Raise ConfigError if the weights are unsafe, and log the warnings that are new."""

@@ -1,7 +1,10 @@
-"""Keyed random generators: every draw is a function of the seed, the purpose and the round.
+"""Keyed random generators: every draw is a function of the seed, the stream and the round.
+
+Each use of randomness has its own numbered stream. `RandomStream` lists the server's streams, and
+`Purpose` lists those of a device. Never renumber them: a seed must always give the same run.
 
 No generator is kept between calls, so draws do not depend on the order in which devices reply,
-restart or are simulated. Never renumber a stream or purpose: a seed must always give the same run.
+restart or are simulated.
 
 All generators use Philox4x64-10 (Salmon et al., SC 2011), whose output is a function of a 16-byte
 key and a counter of four 64-bit words. A device's generators share one key, and differ in the two
@@ -11,26 +14,30 @@ highest words of the counter, which hold the purpose and the round.
 from collections.abc import Callable
 from enum import IntEnum
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.random import Generator, Philox, SeedSequence
 from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
 
+# Philox computes this many 64-bit numbers at a time, and buffers them.
+_PHILOX_BUFFER_LENGTH = 4
+
 
 class RandomStream(IntEnum):
     """The server's random streams, which are derived from the run's seed."""
 
-    DATA = 0
-    BYZANTINE = 1
-    PLAN = 2
-    AGGREGATION = 3
-    DEVICE = 4
-    DECODING = 5
+    DATA = 0  # the generation of data, and its split into subsets
+    BYZANTINE = 1  # which devices are Byzantine
+    PLAN = 2  # a round's assignment of data to devices, its mask keys and whether it is full
+    AGGREGATION = 3  # the aggregator's tie-breaking and bucketing
+    DEVICE = 4  # the secret key of each device
+    DECODING = 5  # the draws of the decoder of a gradient code
     INITIAL = 6  # the initial model
     EVALUATION = 7  # the samples on which the model is evaluated
     PARTICIPANTS = 8  # the devices that participate in a round
-    COPIES = 9  # the honest samples that Byzantine devices also receive
+    COPIES = 9  # which samples of honest devices are copied into the data of Byzantine devices
     AUDIT = 10  # the replies to audit, in single-process runs only
     ROUNDING_PROBES = 11  # the model perturbations with which an audit measures rounding errors
     ROUND_ROBIN = 12  # the first coordinates of a round-robin mask
@@ -46,7 +53,7 @@ class Purpose(IntEnum):
     COMPRESSION = 0
     ATTACK = 1
     SAMPLING = 2
-    GUESS = 3  # the permutation that an attacker guesses if it receives only its own subsets
+    GUESS = 3  # an attacker's guess of how the data subsets are assigned to the other devices
     HELD_OUT = 4  # the local samples that are held out for evaluation
     PRIVACY = 5  # the noise of [privacy], in simulated runs only
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
@@ -76,7 +83,8 @@ def device_key(seed: int, device: int) -> bytes:
 
     A device gets this key instead of the seed, which would reveal the draws of all other devices.
     """
-    return server_key(seed, RandomStream.DEVICE, device)
+    # This stream is indexed by device ID instead of by round.
+    return server_key(seed, RandomStream.DEVICE, round=device)
 
 
 def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
@@ -102,19 +110,18 @@ def generator_resetter(
     same object, so finish the draws of one device before the next call.
     """
     bit_generator = generator.bit_generator
-    counter_and_key = {"counter": (0, 0, int(purpose), round)}
-    state = {
+    state: dict[str, Any] = {
         "bit_generator": "Philox",
-        "state": counter_and_key,
+        "state": {"counter": (0, 0, int(purpose), round), "key": None},  # `reset` sets the key
         # Mark the buffers as used up, so that no numbers of the previous key remain.
-        "buffer": (0, 0, 0, 0),
-        "buffer_pos": 4,
+        "buffer": (0,) * _PHILOX_BUFFER_LENGTH,
+        "buffer_pos": _PHILOX_BUFFER_LENGTH,
         "has_uint32": 0,
         "uinteger": 0,
     }
 
     def reset(key: bytes) -> Generator:
-        counter_and_key["key"] = _cached_key(key).numbers
+        state["state"]["key"] = _cached_key(key).word_tuple
         bit_generator.state = state
         return generator
 
@@ -122,7 +129,10 @@ def generator_resetter(
 
 
 def keyed_numbers(key: bytes, count: int) -> NDArray[np.uint64]:
-    """The first `count` 64-bit numbers of Philox4x64-10 with a key of 16 bytes and counter 1."""
+    """Return the first `count` 64-bit numbers of Philox4x64-10 with a 16-byte key.
+
+    numpy increments the counter before using it, so the first four numbers belong to counter 1.
+    """
     return Philox(_Key(key)).random_raw(count)  # type: ignore[arg-type]  # numpy's stubs
 
 
@@ -133,11 +143,14 @@ class _Key(ISeedSequence):
     """
 
     def __init__(self, key: bytes) -> None:
-        self.words = np.frombuffer(key, "<u8")
-        self.numbers = tuple(self.words.tolist())
+        self.word_array = np.frombuffer(key, "<u8")
+        self.word_tuple = tuple(self.word_array.tolist())
 
     def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
-        return self.words
+        # Philox always requests two uint64 words, so the arguments can be ignored.
+        return self.word_array
 
 
-_cached_key = lru_cache(maxsize=1024)(_Key)  # a device draws with the same key in every round
+@lru_cache(maxsize=1024)  # a device draws with the same key in every round
+def _cached_key(key: bytes) -> _Key:
+    return _Key(key)

@@ -44,16 +44,19 @@ def aggregate(
         aggregate(gradients, {"kind": "median", "before": [{"kind": "nnm"}]}, f=2)
         aggregate(gradients, "trimmed-mean", f=0.18, weights=[188, 60, 35, 25, 16, 11, 4, 2])
 
-    As in a run, a vector that contains infinity or NaN is dropped and counts toward f. An
-    aggregator that is configured to remove fewer than f outliers issues a UserWarning.
+    As in a run, a vector that contains infinity or NaN is dropped and counts toward f. A
+    UserWarning is issued if the aggregator removes fewer than f outliers, as `TrimmedMean(trim=1)`
+    does for f = 2.
 
     Args:
         vectors: An array, a tensor or a list of either, shape (n, Q), with one row per device.
         aggregator: The name of an aggregator, an aggregator object, or a dictionary with the name
-            as "kind", the aggregator's parameters, and any pre-aggregators as "before".
+            as "kind", the aggregator's parameters, and any pre-aggregators as "before". The names
+            include "mean", "median", "trimmed-mean" and "krum"; docs/reference/configuration.md
+            lists them all.
         f: The number (an int) or the fraction (a float) of the vectors that may be Byzantine. With
-            weights, an int allows for the f heaviest vectors, and a float is a fraction of the
-            total weight.
+            weights, an int tolerates Byzantine vectors even if they have the f largest weights, and
+            a float is a fraction of the total weight.
         weights: The number of samples behind each vector: integers from 1 to 2^53, shape (n,). A
             vector with weight w counts as w copies.
         rng: A generator or a seed for randomized aggregators (default: unseeded).
@@ -88,7 +91,7 @@ def aggregate(
             _sample_counts(weights, n), f, noun="vector", are_trusted=True
         )
         aggregation.check_weighted()
-        weighting.check(aggregation, "f")
+        weighting.check(aggregation, key="f")  # requires an honest majority of the weight
         # From here on, `context.f` counts samples instead of vectors.
         byzantine_weight = weighting.byzantine_weight()
         context = replace(context, f=byzantine_weight, weights=weighting.weights_of(range(n)))
@@ -148,6 +151,7 @@ def aggregate_buffers(
         kind = "median" if robust else "mean"
         return np.asarray(aggregate(buffers, kind, f=0, weights=weights))
 
+    # The buffers are integers, or empty. `order_statistic` needs the devices on the last axis.
     lower_median_rank = (total_weight(weights, len(buffers)) - 1) // 2
     return order_statistic(buffers.T, weights, lower_median_rank)
 
@@ -161,12 +165,17 @@ def trimmed_averages(
         reports: The metrics of n ≥ 1 devices. All reports must contain the same metrics, and a
             metric that is a list is averaged element by element.
         weights: The weight of each report, shape (n,).
-        f: The weight to drop at each end. Half of the total weight or more gives the median.
+        f: The weight that may be Byzantine, which is dropped at each end. Half of the total weight
+            or more gives the median.
+
+    Returns:
+        A dictionary with the keys of a report. Each average has the shape of its metric.
     """
     trim = min(f, (int(weights.sum()) - 1) // 2)
-    # `Context` accepts a function in place of a generator. The trimmed mean never calls it.
-    context = Context(f=trim, generator=np.random.default_rng, weights=weights)
-    context = context.without_equal_weights()
+    # The trimmed mean draws no random numbers, so this function never creates its generator.
+    create_generator = np.random.default_rng
+    context = Context(f=trim, generator=create_generator, weights=weights)
+    context = context.without_equal_weights()  # drops the weights if they are all equal
 
     averages: dict[str, float | list[float]] = {}
     for name in reports[0]:

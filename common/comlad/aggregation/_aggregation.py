@@ -123,7 +123,7 @@ class Aggregation:
         return self.rule.shortfall(n, f)
 
     def weighted_shortfall(self, total: int, byzantine: int) -> str | None:
-        """Like `shortfall`, but count samples instead of vectors.
+        """Return an error message if the honest vectors have too little weight; otherwise None.
 
         Args:
             total: The total weight W of the vectors.
@@ -150,15 +150,15 @@ class Aggregation:
             return self.weighted_shortfall(context.count(vectors), context.f)
         return self.shortfall(len(vectors), context.f)
 
-    def largest_f(self, n: int, most: int, least: int) -> int:
-        """Return the largest f, from `most` down to `least`, that n vectors can tolerate.
+    def largest_f(self, n: int, max_f: int, min_f: int) -> int:
+        """Return the largest f, from `max_f` down to `min_f`, that n vectors can tolerate.
 
-        If no larger value works, `least` is returned without being checked.
+        If no larger value works, `min_f` is returned without being checked.
         """
-        for f in range(most, least, -1):
+        for f in range(max_f, min_f, -1):
             if self.shortfall(n, f) is None:
                 return f
-        return least
+        return min_f
 
     def check(self, n: int, f: int) -> None:
         """Raise ConfigError if n vectors are too few to tolerate f Byzantine ones."""
@@ -250,8 +250,8 @@ class Aggregation:
             ConfigError: The remaining vectors are too few, or most of their norms overflow.
         """
         vectors, context = _drop_non_finite(vectors, context)
-        context = self._checked(vectors, context)
-        reducer, reducer_rows = self._reducer(len(vectors), context)
+        context = self._validated_context(vectors, context)
+        reducer, reducer_rows = self._column_reducer(len(vectors), context)
 
         # Fuse the last two components if possible, so that their intermediate matrix is not built.
         is_fused = reducer is not None and self._can_fuse(vectors)
@@ -314,8 +314,8 @@ class Aggregation:
         Raises:
             ConfigError: There are too few vectors, or a component does not support their weights.
         """
-        context = self._checked(rows, context)
-        reducer, reducer_rows = self._reducer(len(rows), context)
+        context = self._validated_context(rows, context)
+        reducer, reducer_rows = self._column_reducer(len(rows), context)
         transform: ColumnTransform = np.asarray  # the identity
         if self.before:
             preaggregator: Any = self.before[0]
@@ -336,7 +336,7 @@ class Aggregation:
             lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
         )
 
-    def _reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
+    def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
         """Return the aggregator's column reducer, and the number of rows that it will receive.
 
         The reducer is None if the aggregator has none, or if the vectors are weighted.
@@ -369,8 +369,12 @@ class Aggregation:
             return context
         return unweighted
 
-    def _checked(self, vectors: Matrix, context: Context) -> Context:
-        """Raise ConfigError if n, f or the weights are invalid; then `drop_equal_weights`."""
+    def _validated_context(self, vectors: Matrix, context: Context) -> Context:
+        """Check the context, and return it without its weights if they are all equal.
+
+        Raises:
+            ConfigError: There are too few vectors, or a component does not support their weights.
+        """
         if context.weights is None:
             self.check(len(vectors), context.f)
             return context

@@ -138,7 +138,7 @@ def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
     lower = columns[:excluded_count]
     upper = columns[count:]
     is_lower_nearer = centers - lower <= upper - centers
-    if count < excluded_count:
+    if count < excluded_count:  # the pairs overlap, so a value must win both of its comparisons
         included = np.ones(columns.shape, dtype=bool)
         included[:excluded_count] &= is_lower_nearer
         included[count:] &= ~is_lower_nearer
@@ -156,7 +156,7 @@ def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
     Both arrays have shape (n, w). `weights` is overwritten.
     """
     total = int(weights[:, :1].sum())  # the same in every column
-    count = total - 2 * trim
+    kept_total = total - 2 * trim
 
     # Accumulate the weights down each column, starting at −trim.
     weights[0] -= trim
@@ -164,9 +164,9 @@ def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
         np.add(row, previous, out=row)
 
     # Clipping removes both trimmed ends. The differences are then the weights that remain.
-    kept = weights.clip(0, count, out=weights)
+    kept = weights.clip(0, kept_total, out=weights)
     kept[1:] -= kept[:-1]
-    return np.asarray(np.einsum("ij,ij->j", kept / count, columns))
+    return np.asarray(np.einsum("ij,ij->j", kept / kept_total, columns))
 
 
 def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
@@ -250,8 +250,8 @@ def _steps_for_repeated_rows(
     for low, high in _network(len(rows)):
         first = rows[low]
         second = rows[high]
-        rows[low] = first & second
-        rows[high] = first | second
+        rows[low] = first & second  # the truth table of their minimum
+        rows[high] = first | second  # the truth table of their maximum
         steps.setdefault(rows[low], _Step(np.minimum, first, second))
         steps.setdefault(rows[high], _Step(np.maximum, first, second))
     results = rows[trim : len(rows) - trim]

@@ -60,9 +60,9 @@ class MeanOfSenders(Component):
         factors = as_factors(context.weights, len(vectors))[:, None]
 
         def mean(block: Vectors) -> Floats:
-            senders = (factors * (block != 0)).sum(axis=0)
+            sender_weight = (factors * (block != 0)).sum(axis=0)
             sums = (factors * block).sum(axis=0)
-            return np.asarray(sums / np.maximum(senders, 1))
+            return np.asarray(sums / np.maximum(sender_weight, 1))
 
         return map_column_blocks(mean, vectors)
 
@@ -70,9 +70,10 @@ class MeanOfSenders(Component):
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
     ) -> Floats:
         weights = context.weights
-        senders = np.bincount(indices, times_weights(values != 0, weights), minlength=dimension)
+        is_sent = values != 0
+        sender_weight = np.bincount(indices, times_weights(is_sent, weights), minlength=dimension)
         sums = np.bincount(indices, times_weights(values, weights), minlength=dimension)
-        return sums / np.maximum(senders, 1)
+        return sums / np.maximum(sender_weight, 1)
 
 
 def _mean(block: Vectors) -> Floats:
@@ -260,14 +261,15 @@ def _sparse_trimmed_mean(
     may_remain = np.bincount(indices)[indices] > trim
     groups, magnitudes = _sort_by_group(indices[may_remain], values[may_remain])
 
-    # A value survives the trimming of its own end if its group has `trim` larger magnitudes. It is
-    # trimmed from the opposite end if there are n − `trim` of them, which requires a column with
-    # few zeros.
+    # Consider a positive value; negative values are symmetric. It survives the trimming of the top
+    # if its group has at least `trim` larger values. It is trimmed from the bottom if its group has
+    # at least n − `trim` larger values, which happens only in a column with few zeros.
     is_kept = _has_larger_values(groups, trim) & ~_has_larger_values(groups, n - trim)
     groups = groups[is_kept]
     magnitudes = magnitudes[is_kept]
 
-    # Sum each group. np.add.reduceat would sum in a different order.
+    # Sum each group with `bincount`. `np.add.reduceat` would sum in a different order, which changes
+    # the rounding.
     is_first = np.ones(len(groups), bool)
     is_first[1:] = groups[1:] != groups[:-1]
     group_numbers = is_first.cumsum() - 1
@@ -304,18 +306,19 @@ def _kept_weights(
     groups = _group_ids(columns, values)
     order = np.lexsort((-np.abs(values), groups))
     groups = groups[order]
-    ordered = weights[order]
+    sorted_weights = weights[order]
 
     # For each value, sum the weights of the larger magnitudes in its group: take a running sum over
     # all groups, and subtract that sum at the first value of the group.
-    larger = ordered.cumsum() - ordered  # may wrap around, but differences stay correct
-    larger -= larger[np.searchsorted(groups, groups)]
+    # The running sum may wrap around, but the differences stay correct.
+    first_rank = sorted_weights.cumsum() - sorted_weights
+    first_rank -= first_rank[np.searchsorted(groups, groups)]
 
-    # Counted from its end of the column, a value occupies `ordered` ranks, starting at `larger`.
-    # It keeps the part of that interval that lies between `low` and `high`.
+    # Counted from its end of the column, a value occupies one rank per unit of weight, starting at
+    # `first_rank`. It keeps the part of that interval that lies between `low` and `high`.
     low, high = trim, total - trim
     kept = np.empty_like(weights)
-    kept[order] = (larger + ordered).clip(low, high) - larger.clip(low, high)
+    kept[order] = (first_rank + sorted_weights).clip(low, high) - first_rank.clip(low, high)
     return kept
 
 

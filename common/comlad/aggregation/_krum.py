@@ -38,10 +38,12 @@ class _KrumScores(Component):
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 6(n − f)/(m + 1 − f), where m is the number of neighbors in a score.
 
-        Proof: let V be the mean of ‖x_i − x̄‖² over the honest vectors. The mean of the honest
-        scores is at most 2(n − f)V, and so the lowest score is at most 2(n − f)V too.
-        Among the chosen x_k and its m neighbors, t ≥ m + 1 − f vectors are honest. Summing
-        ‖x_k − x̄‖² ≤ 2‖x_k − x_i‖² + 2‖x_i − x̄‖² over them gives t‖x_k − x̄‖² ≤ 6(n − f)V.
+        V is the mean of ‖x_i − x̄‖² over the honest vectors, and x_k is the chosen vector.
+
+        1. The mean of the honest scores is at most 2(n − f)V, so the score of x_k is too.
+        2. Among x_k and its m neighbors, t ≥ m + 1 − f vectors x_i are honest.
+        3. Summing ‖x_k − x̄‖² ≤ 2‖x_k − x_i‖² + 2‖x_i − x̄‖² over these t vectors gives
+           t‖x_k − x̄‖² ≤ 6(n − f)V.
         """
         m = self._neighbor_count(n, f)
         t = m + 1 - f
@@ -54,15 +56,17 @@ class _KrumScores(Component):
         """Return the row indices sorted by ascending Krum score, with ties in random order."""
         n = self._checked_count(vectors, context)
         weights = context.weights
-        count = self._neighbor_count(n, context.f)
+        neighbor_count = self._neighbor_count(n, context.f)
 
         scores = np.empty(len(vectors))
         for rows, distances in distance_blocks(vectors, weights):
             if weights is None:
-                scores[rows] = _scores(distances, count)
+                scores[rows] = _scores(distances, neighbor_count)
             else:
-                # Take one more copy, because the nearest copy is the vector itself.
-                copies = first_copies(np.argsort(distances, kind="stable"), weights, count + 1)
+                # A vector with weight w counts as w copies. Take one copy more than there are
+                # neighbors, because the nearest copy is the vector itself.
+                nearest_first = np.argsort(distances, kind="stable")
+                copies = first_copies(nearest_first, weights, neighbor_count + 1)
                 # Mask the other distances, because 0 · inf would be NaN.
                 scores[rows] = (copies / n * np.where(copies > 0, distances, 0)).sum(axis=1)
         return context.ascending(scores)
@@ -141,11 +145,14 @@ class Bulyan(Component):
         """Return κ = (√((n − f)/(n − 3f)) · (√(1 + m) + √m) + √(2f/(n − 3f)))², or 0 for f = 0.
 
         m = 4(1 + f/(n − 4f))² is the κ of the median of n − 2f vectors. The proof holds for any
-        selection. It contains a set T of n − 3f honest vectors, with variance V_T and mean x̄_T,
-        so its median c satisfies ‖c − x̄_T‖² ≤ m V_T. The mean squared distance from c of the
-        averaged values is at most that of T, so the aggregate is within √((1 + m)V_T) of c. T is a
-        subset of the n − f honest vectors, whose variance is V, so V_T ≤ (n − f)/(n − 3f) · V and
-        ‖x̄_T − x̄‖² ≤ 2f/(n − 3f) · V.
+        selection of n − 2f vectors. V is the variance of the n − f honest vectors.
+
+        1. The selection contains a set T of n − 3f honest vectors, with mean x̄_T and variance V_T.
+        2. So the median c of the selection satisfies ‖c − x̄_T‖² ≤ m V_T.
+        3. In mean squared distance, the averaged values are no farther from c than T is. So the
+           aggregate is within √((1 + m)V_T) of c.
+        4. T is a subset of the honest vectors, so V_T ≤ (n − f)/(n − 3f) · V and
+           ‖x̄_T − x̄‖² ≤ 2f/(n − 3f) · V.
         """
         if f == 0:
             return 0.0
@@ -166,9 +173,9 @@ class Bulyan(Component):
         # entries of `remaining` are positions in `order`.
         remaining = np.arange(n)
         while len(remaining) > 2 * f:
-            others = len(remaining) - 1
-            neighbors = min(max(others - f - 1, 1), others)
-            scores = _scores(distances[np.ix_(remaining, remaining)], neighbors)
+            other_count = len(remaining) - 1
+            neighbor_count = min(max(other_count - f - 1, 1), other_count)
+            scores = _scores(distances[np.ix_(remaining, remaining)], neighbor_count)
             remaining = np.delete(remaining, np.argmin(scores))
         selected = np.sort(np.delete(order, remaining))
 

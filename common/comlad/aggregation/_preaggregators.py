@@ -1,8 +1,18 @@
 """Pre-aggregators: nearest-neighbor mixing (NNM), bucketing and norm clipping.
 
 A pre-aggregator transforms the n vectors, f of which may be Byzantine, before the aggregator sees
-them. Its method `kappa_before` receives the aggregator's robustness coefficient κ, and returns the
-κ of the two together; see `CertifiedAggregator`.
+them. The `PreAggregator` protocol documents the methods that these classes share:
+
+- `__call__` maps vectors of shape (n, Q) to shape (n', Q), where n' is the number of outputs.
+- `column_transform` returns the same map as a function of a block of w columns, shape (n, w).
+- `shortfall` returns an error message if n is too small for f. The two methods above then raise it
+  as a ConfigError.
+- `kappa_before` returns the combined robustness coefficient κ of this pre-aggregator when it runs
+  before an aggregator whose own coefficient is `kappa`; see `CertifiedAggregator`.
+
+If the vectors have sample weights, a vector with weight w counts as w copies, and n and f count
+copies. `Vectors` is a float32 or float64 array, `Floats` is a float64 array, and a `Matrix` is
+either `Vectors` or a lazy matrix.
 """
 
 import math
@@ -50,21 +60,25 @@ class NearestNeighborMixing(Component):
     def __call__(self, vectors: Vectors, context: Context) -> Vectors:
         # Draw even if there are no ties, because the aggregator may use the generator next.
         order = context.rng.permutation(len(vectors))
-        blocks = self._mixing_blocks(vectors, context, lambda: order)
+        row_blocks = self._mixing_blocks(vectors, context, lambda: order)
         if not is_tall(vectors):
-            [(_, weights)] = blocks  # only a tall matrix has more than one block
-            return map_column_blocks(Mixing(weights), vectors)
+            # There is a single block, which is the whole mixing matrix.
+            matrices = [coefficients for _, coefficients in row_blocks]
+            return map_column_blocks(Mixing(matrices[0]), vectors)
 
+        # With many short vectors, the n×n mixing matrix is large, so apply a few rows at a time.
         mixed = np.empty(vectors.shape, vectors.dtype)
-        for rows, weights in blocks:
-            np.matmul(weights, vectors, out=mixed[rows])
+        for rows, coefficients in row_blocks:
+            np.matmul(coefficients, vectors, out=mixed[rows])
         return mixed
 
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         # Most rounds have no ties, so draw the order only if it is needed, and at most once.
+        # Skipping the draw is safe here: only coordinate-wise aggregators, which draw nothing,
+        # follow a column transform.
         draw_order = cache(lambda: context.rng.permutation(len(vectors)))
-        blocks = self._mixing_blocks(vectors, context, draw_order)
-        return Mixing(np.vstack([weights for _, weights in blocks]))
+        row_blocks = self._mixing_blocks(vectors, context, draw_order)
+        return Mixing(np.vstack([coefficients for _, coefficients in row_blocks]))
 
     def _mixing_blocks(
         self, vectors: Matrix, context: Context, draw_order: Callable[[], NDArray[np.intp]]
@@ -74,23 +88,26 @@ class NearestNeighborMixing(Component):
         Row i holds the coefficients with which the vectors are averaged into output i. `draw_order`
         returns the permutation of the vectors that breaks ties.
         """
-        count = self._checked_count(vectors, context) - context.f
+        n = self._checked_count(vectors, context)  # the total weight, if there are weights
+        neighbor_count = n - context.f
         # Use a matrix product: gathering the neighbors would copy n × (n − f) × Q values.
         for rows, distances in distance_blocks(vectors, context.weights, for_ranking_only=True):
             if context.weights is None:
-                share = vectors.dtype.type(1 / count)
-                yield rows, _mark_smallest(distances, count, draw_order) * share
+                share = vectors.dtype.type(1 / neighbor_count)
+                is_neighbor = _mark_smallest(distances, neighbor_count, draw_order)
+                coefficients = is_neighbor * share  # 0 for the vectors that are not neighbors
+                yield rows, coefficients
             else:
                 order = draw_order()
                 shuffled_positions = np.argsort(distances[:, order], kind="stable")
                 nearest_first = order[shuffled_positions]
-                copies = first_copies(nearest_first, context.weights, count)
-                yield rows, (copies / count).astype(vectors.dtype)
+                copies = first_copies(nearest_first, context.weights, neighbor_count)
+                yield rows, (copies / neighbor_count).astype(vectors.dtype)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Mixing:
-    """A `ColumnTransform` that multiplies a block by a matrix of shape (n', n)."""
+    """A `ColumnTransform` that multiplies a block of shape (n, w) by a matrix of shape (n', n)."""
 
     weights: Vectors
 
@@ -100,8 +117,9 @@ class Mixing:
     def deduplicated(self) -> tuple["Mixing", tuple[int, ...]]:
         """Return the mixing with only its distinct rows, and the multiplicity of each of them.
 
-        The rows are sorted by ascending multiplicity. Duplicates are common in high dimensions,
-        where most vectors have the same neighbors: the vectors with the smallest norms.
+        The rows are sorted by ascending multiplicity. Duplicates are common in high dimensions.
+        There, vectors are nearly orthogonal, so a distance depends mainly on the two norms. Most
+        vectors therefore choose the same neighbors, namely those with the smallest norms.
         """
         distinct_rows, multiplicities = np.unique(self.weights, axis=0, return_counts=True)
         order = multiplicities.argsort(kind="stable")
@@ -112,22 +130,26 @@ def _mark_smallest(
     distances: Floats, count: int, draw_order: Callable[[], NDArray[np.intp]]
 ) -> NDArray[np.bool_]:
     """Mark the `count` smallest values of every row, breaking ties in a random order."""
-    thresholds = np.partition(distances, count - 1, axis=1)[:, count - 1, None]
+    # The threshold of a row is its `count`-th smallest value.
+    thresholds = np.partition(distances, count - 1, axis=1)[:, count - 1]
+    thresholds = thresholds[:, None]
     smallest: NDArray[np.bool_] = distances <= thresholds
-    if np.count_nonzero(smallest) == count * len(smallest):
+    # A row has more than `count` marks only if it has ties, and then the total is too large.
+    has_no_surplus = np.count_nonzero(smallest) == count * len(smallest)
+    if has_no_surplus:
         return smallest
 
     # In some rows, too many values equal the threshold. Shuffle the columns of those rows, and keep
     # only as many of the tied values as are needed.
     rows = np.flatnonzero(np.count_nonzero(smallest, axis=1) > count)
     order = draw_order()
-    ordered = distances[rows][:, order]
-    threshold = thresholds[rows]
-    less = ordered < threshold
-    equal = ordered == threshold
-    ties_kept = count - np.count_nonzero(less, axis=1, keepdims=True)
-    kept = less | (equal & (np.cumsum(equal, axis=1) <= ties_kept))
-    smallest[rows[:, None], order] = kept
+    shuffled = distances[rows][:, order]
+    is_below = shuffled < thresholds[rows]
+    is_tied = shuffled == thresholds[rows]
+    ties_needed = count - np.count_nonzero(is_below, axis=1, keepdims=True)
+    is_needed_tie = is_tied & (np.cumsum(is_tied, axis=1) <= ties_needed)
+    # Assigning to the columns in `order` undoes the shuffle.
+    smallest[rows[:, None], order] = is_below | is_needed_tie
     return smallest
 
 
@@ -164,17 +186,19 @@ class Bucketing(Component):
     def column_transform(self, vectors: Matrix, context: Context) -> ColumnTransform:
         n = self._checked_count(vectors, context)
         if self.size == 1:
-            return np.copy  # keep the order, so that each row still belongs to its device
+            # Do not shuffle, so that each row still belongs to its device. The transform copies
+            # the block, because a `ColumnTransform` must return a new array.
+            return np.copy
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
 
         def bucket_means(block: Vectors) -> Vectors:
             means = np.empty((len(buckets), block.shape[1]), block.dtype)
-            for mean, bucket in zip(means, buckets, strict=True):
+            for index, bucket in enumerate(buckets):
                 total = block[bucket[0]].astype(np.float64)  # float32 sums of huge vectors overflow
                 for row in bucket[1:]:
                     total += block[row]
-                np.divide(total, len(bucket), out=mean, casting="same_kind")
+                np.divide(total, len(bucket), out=means[index], casting="same_kind")
             return means
 
         return bucket_means
@@ -215,9 +239,11 @@ class Clipping(_Clipper):
     """Clip vectors to the median norm or a fixed norm (Pascanu et al., ICML 2013, Algorithm 1).
 
     Each vector x becomes x · min(1, limit/‖x‖₂). Clipping has no robustness coefficient κ, because
-    honest vectors may be clipped too. Clipping to the median norm does not need to know f. If it is
-    followed by `mean`, a Byzantine minority that holds a fraction w of the total weight contributes
-    at most w times the largest honest norm.
+    honest vectors may be clipped too. Clipping to the median norm does not need to know f.
+
+    Suppose that a minority of the devices is Byzantine, and holds a fraction w of the total weight.
+    After clipping to the median norm, their contribution to the mean has a norm of at most w times
+    the largest honest norm.
 
     Args:
         limit: The maximum norm, or "median" for the median norm of each round. Each device counts
@@ -246,22 +272,25 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """Return the combined coefficient κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).
 
-        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and V' and x̄' their
-        variance and mean after clipping. Let c ≤ k of them be clipped, and let D be the sum of the
-        squared reductions of their norms. Clipping is a projection onto a ball. It never increases
-        a distance, and it reduces the squared distance between a clipped and an unclipped vector by
-        at least the squared reduction of the norm. So V − V' ≥ (n − f − c)D/(n − f)², and by
-        Cauchy–Schwarz ‖x̄ − x̄'‖² ≤ cD/(n − f)² ≤ c/(n − f − c) · (V − V'). For any a > 0, the
-        squared error is at most (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖². Choosing a = c/(κ(n − f − c))
-        gives (κ + c/(n − f − c))V.
+        The n − f honest vectors have the mean x̄ and the variance V before clipping, and x̄' and V'
+        after it. Of these vectors, c ≤ k are clipped. D is the sum of the squared reductions of
+        their norms. The proof has four steps:
+
+        1. Clipping projects onto a ball, so no distance grows. The squared distance between a
+           clipped and an unclipped vector shrinks by at least the squared reduction of the norm.
+           Hence V − V' ≥ (n − f − c)D/(n − f)².
+        2. By Cauchy–Schwarz and step 1, ‖x̄ − x̄'‖² ≤ cD/(n − f)² ≤ c/(n − f − c) · (V − V').
+        3. For any a > 0, ‖aggregate − x̄‖² ≤ (1 + a)κV' + (1 + 1/a)‖x̄ − x̄'‖².
+        4. With a = c/(κ(n − f − c)), the bound of step 3 is at most (κ + c/(n − f − c))V.
         """
         clipped = _clipped_count(n, f)
         return kappa + clipped / (n - f - clipped)
 
     def _limit(self, row_norms: Floats, context: Context) -> float:
         n = context.count(row_norms)
-        rank = n - _clipped_count(n, context.f) - 1
-        return float(order_statistic(row_norms, context.weights, rank))
+        unclipped_count = n - _clipped_count(n, context.f)
+        # The limit is the largest unclipped norm. Ranks ascend, and start at 0.
+        return float(order_statistic(row_norms, context.weights, rank=unclipped_count - 1))
 
 
 def _clipped_count(n: int, f: int) -> int:

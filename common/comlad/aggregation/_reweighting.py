@@ -79,20 +79,21 @@ class GeometricMedian(NeedsHonestMajority):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
+        # `rows` are the vectors whose squared norm is finite; `gram` covers only those.
         rows, gram = finite_gram(vectors, context.weights)
         if self.start == "median" or isinstance(gram, FactoredGram):
-            _, squares_to_median = median_and_squared_distances(vectors, context.weights)
+            _, squared_to_median = median_and_squared_distances(vectors, context.weights)
 
         # Find a small ball that contains more than half of the vectors.
         if isinstance(gram, FactoredGram):  # finding the central row would take n² distances
-            center = int(squares_to_median[rows].argmin())
-            squared_radius = float(order_statistic(squares_to_median, context.weights, n // 2))
+            center = int(squared_to_median[rows].argmin())
+            squared_radius = float(order_statistic(squared_to_median, context.weights, n // 2))
         else:
             center, squared_radius = central_row(gram, select_weights(context.weights, rows))
         if squared_radius == 0 and self.smoothing is None:  # most vectors are equal
             return np.array(vectors[rows[center]], np.float64)
 
-        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squares_to_median)
+        distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squared_to_median)
         weights = self._weiszfeld_weights(
             gram,
             distances=distances_to_start[rows],
@@ -152,7 +153,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
         if self.bandwidth is None:
             variance = median_of(squared_distances, context.weights)
         else:
-            variance = self.bandwidth * self.bandwidth  # may be infinite; ** would raise
+            variance = self.bandwidth * self.bandwidth  # `**` would raise on overflow
         if variance == 0:  # most vectors are equal to the start
             return start
 
@@ -238,13 +239,17 @@ class FABA(NeedsHonestMajority):
     def kappa(self, n: int, f: int) -> float:
         """Return κ = (f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
 
-        Let V be the mean of ‖x_i − x̄‖² over the n − f honest vectors, and x_h the first honest
-        vector that is removed; if there is none, the aggregate is x̄. At that point all honest and
-        b ≤ f Byzantine vectors remain, with mean µ, and none is farther from µ than D = ‖x_h − µ‖.
-        So ‖µ − x̄‖ ≤ b/(n − f) · D and D ≤ ‖x_h − x̄‖ + ‖µ − x̄‖. With ‖x_h − x̄‖² ≤ (n − f)V, this
-        gives D ≤ (1 + ρ)√((n − f)V) and ‖µ − x̄‖ ≤ ρ√((n − f)V). In the end, k ≤ f Byzantine
-        vectors within D of µ replace k honest x_j, so
-        (n − f)‖aggregate − x̄‖ ≤ kD + k‖µ − x̄‖ + Σ‖x_j − x̄‖. The sum is at most √(k(n − f)V).
+        V is the mean of ‖x_i − x̄‖² over the n − f honest vectors. If no honest vector is removed,
+        the aggregate is x̄. Otherwise, let x_h be the first honest vector that is removed:
+
+        1. Just before that, all honest and b ≤ f Byzantine vectors remain. Let µ be their mean. No
+           remaining vector is farther from µ than D = ‖x_h − µ‖.
+        2. So ‖µ − x̄‖ ≤ b/(n − f) · D, and D ≤ ‖x_h − x̄‖ + ‖µ − x̄‖.
+        3. With ‖x_h − x̄‖² ≤ (n − f)V, step 2 gives D ≤ (1 + ρ)√((n − f)V) and
+           ‖µ − x̄‖ ≤ ρ√((n − f)V).
+        4. In the end, k ≤ f Byzantine vectors within D of µ replace k honest vectors x_j. So
+           (n − f)‖aggregate − x̄‖ ≤ kD + k‖µ − x̄‖ + Σ‖x_j − x̄‖.
+        5. The last sum is at most √(k(n − f)V).
         """
         if n <= 2 * f:
             return math.inf
@@ -290,16 +295,20 @@ class CAF(NeedsHonestMajority):
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 2f/(n − 3f) · (1 + √(2(1 + ρ)))² with ρ = f/(n − 2f); infinite if n ≤ 3f.
 
-        Let λ_H be the top eigenvalue of the honest vectors, which is at most their variance. A step
-        removes weight from each vector in proportion to c_i τ_i. If every step removed more
-        Byzantine than honest weight, less than 2f would be removed in total and the loop would
-        never end. In the first step that does not, the honest terms make up at least half of
-        Σ c_i τ_i = λ Σ c_i. They sum to at most (n − f)λ_H + (Σ of the Byzantine c_i) · λ, because
-        the mean of a subset with relative weight p is within √(λ(1 − p)/p) of µ along v. At least
-        as much Byzantine as honest weight has been removed so far, so λ ≤ 2(n − f)λ_H/(n − 2f),
-        which also bounds the lowest λ. The weights at the lowest λ sum to more than n − 2f, and the
-        honest ones to more than n − 3f. They therefore overlap with uniform weights on the honest
-        vectors by s > (n − 3f)/(n − f), and ‖µ − x̄‖ ≤ √((1 − s)/s) (√λ + √λ_H).
+        λ_H is the top eigenvalue of the honest vectors' covariance; it is at most their variance.
+
+        1. An iteration removes weight from each vector in proportion to c_i τ_i. If every iteration
+           removed more Byzantine than honest weight, less than 2f would be removed in total, and
+           the loop would never end.
+        2. So consider the first iteration in which the honest terms make up at least half of
+           Σ c_i τ_i = λ Σ c_i.
+        3. The honest terms sum to at most (n − f)λ_H + (Σ of the Byzantine c_i) · λ, because the
+           mean of a subset with relative weight p is within √(λ(1 − p)/p) of µ along v.
+        4. At least as much Byzantine as honest weight has been removed so far. Hence
+           λ ≤ 2(n − f)λ_H/(n − 2f), which also bounds the lowest λ.
+        5. At the lowest λ, all weights sum to more than n − 2f, and the honest weights to more than
+           n − 3f. Their overlap with uniform weights on the honest vectors is therefore
+           s > (n − 3f)/(n − f), and ‖µ − x̄‖ ≤ √((1 − s)/s) (√λ + √λ_H).
         """
         if n <= 3 * f:
             return math.inf
@@ -332,6 +341,7 @@ def _outlier_scores(gram: Floats, weights: Floats) -> tuple[float, Floats]:
     """
     shares = weights / weights.sum()
     products_with_mean = gram @ shares
+    # The Gram matrix of the vectors minus their weighted mean µ.
     centered = gram - products_with_mean[:, None] - products_with_mean + shares @ products_with_mean
 
     # Let y_i = x_i − µ, and let p_i be the shares. The Q×Q covariance Σ p_i y_i y_iᵀ has the same
@@ -342,7 +352,7 @@ def _outlier_scores(gram: Floats, weights: Floats) -> tuple[float, Floats]:
     projections = np.abs(centered @ (roots * eigenvectors[:, -1]))
     projections = np.where(weights > 0, projections, 0)
 
-    farthest = projections.max()
-    if farthest > 0:
-        projections /= farthest  # before squaring, which could overflow
+    max_projection = projections.max()
+    if max_projection > 0:
+        projections /= max_projection  # before squaring, which could overflow
     return float(eigenvalues[-1]), projections**2

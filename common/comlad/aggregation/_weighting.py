@@ -33,7 +33,7 @@ class Weighting:
     Args:
         weights: The weight of each device.
         tolerate: The fraction of the samples (a float), or the number of devices (an int), that may
-            be Byzantine. An int allows for the devices with the largest weights.
+            be Byzantine. An int tolerates that many devices even if they are the heaviest.
         overstated: Maps each device that reports more samples than it is certified for to the pair
             (reported count, certified count).
         noun: The word for a device in messages.
@@ -146,11 +146,11 @@ class Weighting:
         `key` is the name under which the user sets `tolerate`.
         """
         total = self.total
-        byzantine = self.byzantine_weight()
+        byzantine_weight = self.byzantine_weight()
         noun = self.noun
         if total >= 2**63:
             return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
-        if 2 * byzantine < total or total == 0 or not aggregation.uses_f:
+        if 2 * byzantine_weight < total or total == 0 or not aggregation.uses_f:
             return None
 
         # A fraction is always below half, so `tolerate` is a number of devices here.
@@ -162,14 +162,14 @@ class Weighting:
             subject = f"the {count} largest {noun}s have"
         return (
             f"{key} = {count} requires an honest majority of the samples, but {subject} "
-            f"{self._percent(byzantine)} of the samples; {self._advice(key, count)}"
+            f"{self._percent(byzantine_weight)} of the samples; {self._advice(key, count)}"
         )
 
     def _advice(self, key: str, count: int) -> str:
         """Suggest settings for the case that the `count` largest devices have half the samples."""
         descending = sorted(self.weights.values(), reverse=True)
-        # The `count` largest devices cannot be tolerated. The heaviest `count` of the other devices
-        # determine the fraction that would tolerate any `count` of those others.
+        # The `count` largest devices cannot be tolerated. Suggest the fraction of the samples that
+        # the next `count` devices hold, which tolerates any `count` of the remaining devices.
         next_largest = sum(descending[count : 2 * count])
         percent = (100 * next_largest + self.total - 1) // self.total  # rounded up
         share = percent / 100
@@ -188,7 +188,10 @@ class Weighting:
         return advice
 
     def check(self, aggregation: Aggregation, key: str) -> None:
-        """Raise ConfigError if there is a `shortfall`."""
+        """Raise ConfigError if these weights cannot be aggregated robustly.
+
+        `key` is the name under which the user sets `tolerate`.
+        """
         reason = self.shortfall(aggregation, key)
         if reason is not None:
             dotted_key = key.removeprefix("[").replace("] ", ".")  # "[a] b" becomes "a.b"
@@ -213,10 +216,10 @@ class Weighting:
             f"but is certified for only {certified:,}"
             for device, (reported, certified) in self.overstated.items()
         ]
-        limited = _truncated(overstated) + _truncated(self._cap_warnings())
+        limit_warnings = _truncated(overstated) + _truncated(self._cap_warnings())
         # The plain mean promises no robustness, so there is no point in warning about its limits.
         if aggregation == Aggregation(Mean()) or not self.weights:
-            return limited
+            return limit_warnings
 
         general = []
         if warning := aggregation.warning(self.total, self.byzantine_weight(), "samples"):
@@ -236,7 +239,7 @@ class Weighting:
             f"{comparison}; the aggregator cannot defend against it"
             for device in self.unprotected(aggregation)
         ]
-        return general + limited + _truncated(unprotected)
+        return general + limit_warnings + _truncated(unprotected)
 
     def _cap_warnings(self) -> list[str]:
         """Name the devices that lose weight although the user has not set a cap."""
@@ -293,17 +296,18 @@ def _default_cap(f: int, n: int) -> float:
 def _weight_limit(weights: Collection[int], cap: float) -> int:
     """Return the largest weight t that a device may keep under the cap.
 
-    Lowering the weights w_i to t also lowers their total, so t is the largest integer with t ≤ cap
-    · Σ min(w_i, t). The result is 1 if there are too few devices for any t to satisfy this.
+    Lowering the weights w_i to t also lowers their total, so t is the largest integer with
+    t ≤ cap · Σ min(w_i, t). The result is 1 if there are too few devices for any t to satisfy this.
     """
 
-    def exceeds(limit: int) -> bool:
+    def exceeds_cap(limit: int) -> bool:
         capped_total = sum(min(weight, limit) for weight in weights)
         return limit > tolerated_count(float(cap), capped_total)
 
-    # The valid limits are 1, 2, …, t, so t equals their number.
+    # The valid limits are 1, 2, …, t, so t equals their number. Bisection finds the first
+    # limit for which `exceeds_cap` is True.
     limits = range(1, max(weights) + 1)
-    valid_limit_count = bisect_left(limits, True, key=exceeds)
+    valid_limit_count = bisect_left(limits, True, key=exceeds_cap)
     return max(valid_limit_count, 1)
 
 

@@ -64,24 +64,26 @@ class _NormBounded(Validated):
         """
         updates = view.full_objective.gradients(view.model, np.arange(view.device_count))
         norm = self.scale * float(np.linalg.norm(updates, axis=1).max())
-        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the direction to fill them.
+        # With complex-valued gradient coding, an update has two numbers per parameter. `np.resize`
+        # then repeats the direction.
         vector = np.resize(direction, len(view.honest))
 
-        first, *later_stages = chain_stages(view.compressor)
-        if not (isinstance(first, RandomSparsification) and first.index == "auto"):
+        sparsifier, *later_stages = chain_stages(view.compressor)
+        if not (isinstance(sparsifier, RandomSparsification) and sparsifier.index == "auto"):
             return _with_norm(vector, norm)
 
         # The device draws its own coordinates, so it can send the largest ones instead.
-        count = first.kept_count(len(vector))
+        count = sparsifier.kept_count(len(vector))
         largest_first = np.argsort(-np.abs(vector), kind="stable")
         vector[largest_first[count:]] = 0
 
-        # Rand-k changes the norm of an honest vector by about this factor.
-        exponent = 0.5 if first.scaled else -0.5
+        # Random sparsification multiplies an honest norm by about √(Q/k) if it rescales the k kept
+        # values, and by about √(k/Q) if it does not.
+        exponent = 0.5 if sparsifier.scaled else -0.5
         norm *= (len(vector) / count) ** exponent
 
-        # Top-k has the same wire format as Rand-k, so the server cannot tell the difference.
-        top_k = chain_compressors([TopK(count, first.dtype), *later_stages])
+        # Top-k has the same wire format, so the server cannot tell the difference.
+        top_k = chain_compressors([TopK(count, sparsifier.dtype), *later_stages])
         return top_k.compress(_with_norm(vector, norm), Draws(lambda: view.rng))
 
 
@@ -94,7 +96,8 @@ class ModelNegation(_NormBounded):
     clipping has little effect. If `random-sparsification` lets devices draw their own coordinates,
     the attacker picks the largest coordinates instead of random ones.
 
-    Attacker knowledge: the data of all subsets, which every device receives with redrawn tasks.
+    Attacker knowledge: the data of all subsets, which every device receives if the subsets are
+    reassigned in each round.
 
     Args:
         steps: The number of gradient steps. The step size starts at 1, and is halved whenever a
@@ -107,7 +110,7 @@ class ModelNegation(_NormBounded):
         return self._scaled_message(view, self.next_state(view)[_PROGRESS])
 
     def next_state(self, view: View) -> StateVectors:
-        # The attacker trains only once, in the first round.
+        # The attacker trains only once, in the first round, when its state is still empty.
         if view.state:
             return view.state
         return view.honest_vectors.cached(self, lambda: self._train(view))
@@ -137,7 +140,8 @@ class ClassSwap(_NormBounded):
     `model-negation`. With `schedule = { first = 80 }`, this is a sleeper attack: the devices behave
     honestly until little time is left to repair the model.
 
-    Attacker knowledge: the data of all subsets, which every device receives with redrawn tasks.
+    Attacker knowledge: the data of all subsets, which every device receives if the subsets are
+    reassigned in each round.
     """
 
     def __call__(self, view: View) -> Vector | Payload:
@@ -166,7 +170,8 @@ class SelectiveOmission(Validated):
     def __call__(self, view: View) -> Vector | None:
         objective: Any = without_local_steps(view.objective)
         if _has_classes(objective):
-            labels_by_subset = np.split(objective.labels, np.cumsum(objective.sizes)[:-1])
+            subset_boundaries = np.cumsum(objective.sizes)[:-1]
+            labels_by_subset = np.split(objective.labels, subset_boundaries)
             labels = np.concatenate([labels_by_subset[subset] for subset in view.subsets])
             suppressed = tuple(objective.label_of(index) for index in self.classes)
         else:
@@ -194,8 +199,9 @@ def _mean_gradient(objective: Objective, model: Vector, view: View) -> Vector:
 
 def _with_norm(vector: Vector, norm: float) -> Vector:
     """Scale a vector to this norm; a zero vector stays zero."""
-    current_norm = float(np.linalg.norm(vector)) or 1.0
-    return vector * (norm / current_norm)
+    current_norm = float(np.linalg.norm(vector))
+    factor = norm if current_norm == 0 else norm / current_norm
+    return vector * factor
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +310,9 @@ class QuantizerRange(Validated):
         values = payload.values
         # The server rejects invalid bytes, so their decoded values do not matter.
         with suppress(MessageError):
-            values = quantizer.read(value_bytes, b"", len(values), None).values
+            values = quantizer.read(
+                value_bytes, b"", len(values), None
+            ).values  # no indices or mask
         return replace(payload, values=values, value_bytes=value_bytes)
 
 

@@ -85,38 +85,42 @@ def attack(
     is_matrix = honest_matrix.ndim == 2 and honest_matrix.size > 0
     require(is_matrix, "honest_vectors.shape", honest_matrix.shape, "must be (H, Q) for H devices")
     require(isinstance(f, Integral) and f >= 0, "f", f, "must be a non-negative integer")
-    configured = _build_attack(kind, int(f), parameters)
+    configured_attack = _build_attack(kind, int(f), parameters)
 
     honest = HonestVectors(lambda: honest_matrix)
     honest_count, width = honest_matrix.shape
-    sent = np.empty((f, width), honest_matrix.dtype)
-    own_vectors = np.broadcast_to(honest.mean, sent.shape) if own is None else to_array("own", own)
-    has_right_shape = own_vectors.shape == sent.shape
-    require(has_right_shape, "own.shape", own_vectors.shape, f"must be {sent.shape}")
+    byzantine_matrix = np.empty((f, width), honest_matrix.dtype)
+    if own is None:
+        own_vectors = np.broadcast_to(honest.mean, byzantine_matrix.shape)
+    else:
+        own_vectors = to_array("own", own)
+    has_right_shape = own_vectors.shape == byzantine_matrix.shape
+    require(has_right_shape, "own.shape", own_vectors.shape, f"must be {byzantine_matrix.shape}")
 
     n = honest_count + f
     rng = np.random.default_rng(rng)
-    with error_context(f"{type(configured).__name__}:"):
+    with error_context(f"{type(configured_attack).__name__}:"):
         if f > 0:
-            _check_usable_in_loop(configured, n, has_state=state is not None)
-        state = state or AttackState()
+            _check_usable_in_loop(configured_attack, n, has_state=state is not None)
+        if state is None:
+            state = AttackState()
         for row, own_vector in enumerate(own_vectors):
             loop_view = _LoopView(
                 honest=own_vector,
                 honest_vectors=honest,
                 round=state.round,
-                device=n - f + row,
+                device=honest_count + row,  # the attackers have the highest IDs
                 device_count=n,
                 rng=rng,
                 state=state.devices.get(row, {}),
             )
             view = cast("View", loop_view)
-            sent[row] = _attack_vector(configured, view)
-            if isinstance(configured, StatefulAttack):
-                state.devices[row] = configured.next_state(view)
+            byzantine_matrix[row] = _attack_vector(configured_attack, view)
+            if isinstance(configured_attack, StatefulAttack):
+                state.devices[row] = configured_attack.next_state(view)
 
     state.round += 1
-    return to_type_of(honest_vectors, sent)
+    return to_type_of(honest_vectors, byzantine_matrix)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -136,14 +140,15 @@ class _LoopView:
     participants: None = None
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name not in View.__annotations__ and not hasattr(View, name):
+        is_view_member = name in View.__annotations__ or hasattr(View, name)
+        if not is_view_member:
             raise AttributeError(name)
         raise ConfigError(f"it uses view.{name}, which is available only in a run", code="conflict")
 
 
-def _attack_vector(configured: Attack, view: View) -> NDArray[Any]:
+def _attack_vector(configured_attack: Attack, view: View) -> NDArray[Any]:
     """Call the attack; raises ConfigError unless it returns a vector of the honest shape."""
-    message: Any = configured(view)
+    message: Any = configured_attack(view)
     shape = np.shape(message)
     if shape != view.honest.shape:
         description = "nothing" if message is None else f"shape {shape}"
@@ -171,21 +176,23 @@ def _build_attack(
     return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
 
 
-def _check_usable_in_loop(configured: Attack, n: int, *, has_state: bool) -> None:
+def _check_usable_in_loop(configured_attack: Attack, n: int, *, has_state: bool) -> None:
     """Raise ConfigError if the attack cannot work in a custom loop; warn if it has no effect."""
-    if isinstance(configured, PoisonsData):
+    if isinstance(configured_attack, PoisonsData):
         raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
 
     # An omniscient attack can do without state, because it has the current honest vectors.
-    is_omniscient = getattr(configured, "uses_honest_vectors", False)
-    needs_state = isinstance(configured, StatefulAttack) and not is_omniscient
+    is_omniscient = getattr(configured_attack, "uses_honest_vectors", False)
+    needs_state = isinstance(configured_attack, StatefulAttack) and not is_omniscient
     if needs_state and not has_state:
         message = "it keeps state between steps; pass the same AttackState() as `state` each time"
         raise ConfigError(message, key="state", code="missing")
 
-    if isinstance(configured, ChecksDevices):
-        configured.check(n)
-    if isinstance(configured, ReportsNoEffect):
-        reason = configured.no_effect(n, _MANY_ROUNDS)
+    if isinstance(configured_attack, ChecksDevices):
+        configured_attack.check(n)
+    if isinstance(configured_attack, ReportsNoEffect):
+        reason = configured_attack.no_effect(n, _MANY_ROUNDS)
         if reason:
-            warnings.warn(f"{type(configured).__name__} has no effect: {reason}", stacklevel=3)
+            warnings.warn(
+                f"{type(configured_attack).__name__} has no effect: {reason}", stacklevel=3
+            )

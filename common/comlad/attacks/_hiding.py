@@ -69,7 +69,7 @@ class ALittleIsEnough(Validated):
         honest = view.honest_vectors
         z = self.z
         if z is None:
-            n = view.participants or view.device_count
+            n = view.participants or view.device_count  # the number of devices in this round
             f = self.f
             if f is None:
                 # Count the attackers of this round. The formula for z allows at most half of n.
@@ -115,9 +115,9 @@ class MinMax(Validated):
     uses_honest_vectors = True
 
     def __call__(self, view: View) -> Vector:
-        return view.honest_vectors.cached(self, lambda: self._vector(view.honest_vectors))
+        return view.honest_vectors.cached(self, lambda: self._perturbed_mean(view.honest_vectors))
 
-    def _vector(self, honest: HonestVectors) -> Vector:
+    def _perturbed_mean(self, honest: HonestVectors) -> Vector:
         if self.direction == "std":
             p = -honest.deviation
         elif self.direction == "sign":
@@ -140,8 +140,8 @@ class MinMax(Validated):
         a_squared = honest.gram.diagonal()
         a_dot_p = honest.project(p)
         p_squared = float(p @ p)
-        pair_distances = a_squared[:, None] + a_squared - 2 * honest.gram  # squared, shape (H, H)
-        squared_diameter = pair_distances.max()
+        squared_pair_distances = a_squared[:, None] + a_squared - 2 * honest.gram  # shape (H, H)
+        squared_diameter = squared_pair_distances.max()
         slack = np.maximum(squared_diameter - a_squared, 0)
         numerators = a_dot_p + np.sqrt(a_dot_p**2 + p_squared * slack)
         return float(numerators.min()) / p_squared
@@ -171,7 +171,8 @@ def _search_gamma(largest: float, start: float) -> float:
     gamma = start
     step = start
     best = 0.0
-    # The paper stops when |best − γ| is small, but rounding can prevent that. Test the step.
+    # The paper stops when |best − γ| is small. Rounding can prevent that, so this loop stops when
+    # the step is small.
     while step > _GAMMA_PRECISION:
         step /= 2
         if gamma <= largest:
@@ -208,7 +209,7 @@ class Mimic(Validated):
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
         z = self.next_state(view)["direction"]
-        key = (self, "row", id(z))
+        key = (self, "row", id(z))  # attackers with the same z share the result
         copied_row = honest.cached(key, lambda: honest.project(z).argmax())
         return honest[copied_row]
 
@@ -216,9 +217,11 @@ class Mimic(Validated):
         # The Byzantine devices of a process normally share one state object, so including its
         # identity in the key lets them share this computation too.
         key = (self, "state", id(view.state.get("direction")))
-        return view.honest_vectors.cached(key, lambda: self._learn(view.honest_vectors, view.state))
+        return view.honest_vectors.cached(
+            key, lambda: self._update_direction(view.honest_vectors, view.state)
+        )
 
-    def _learn(self, honest: HonestVectors, state: StateVectors) -> StateVectors:
+    def _update_direction(self, honest: HonestVectors, state: StateVectors) -> StateVectors:
         """Run one warmup round: a step of power iteration on the honest vectors' covariance."""
         learned_rounds = int(state["rounds"][0]) if state else 0
         if learned_rounds >= self.warmup:

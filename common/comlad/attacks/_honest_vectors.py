@@ -1,7 +1,7 @@
 """The vectors of all honest devices, for omniscient attacks.
 
-An *omniscient* attacker knows these vectors before it sends its own. Each vector has `width`
-values, and M is the mean of the vectors.
+An *omniscient* attacker knows these vectors before it sends its own. M is the mean of the vectors.
+*Width* is their length: the number Q of model parameters, or 2Q with complex-valued gradient coding.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -26,7 +26,8 @@ class HonestVectors(NDArrayOperatorsMixin):
     `honest.std(axis=0)` and `np.median(honest, axis=0)` all work.
 
     Args:
-        compute: Returns the vectors, float64 or float32, shape (H, width).
+        compute: Returns the vectors, shape (H, width). They are not converted: if they are float32,
+            so are `vectors` and `mean`, although the annotations say float64.
         staleness: The age of each vector in rounds, if they are cached updates; otherwise empty.
         devices: The ID of each vector's device; empty if the IDs are unknown.
     """
@@ -62,9 +63,11 @@ class HonestVectors(NDArrayOperatorsMixin):
 
     def __getattr__(self, name: str) -> Any:
         """Forward the other public attributes of an array, such as `shape`, to `vectors`."""
-        if name.startswith("_") or not hasattr(np.ndarray, name):
-            return object.__getattribute__(self, name)  # raises the usual error
-        return getattr(self.vectors, name)
+        is_public_array_attribute = not name.startswith("_") and hasattr(np.ndarray, name)
+        if is_public_array_attribute:
+            return getattr(self.vectors, name)
+        # Repeat the normal lookup, which has already failed, to raise its AttributeError.
+        return object.__getattribute__(self, name)
 
     def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Call `compute` once per round and key, and share the result among the attackers.
@@ -86,13 +89,17 @@ class HonestVectors(NDArrayOperatorsMixin):
 
         The result can also be called, so that `honest.mean(axis=0)` works as it does for an array.
         """
-        mean = _read_only(self.vectors.mean(axis=0)).view(_CallableMean)
-        mean.matrix = self.vectors
-        return mean
+        mean = _read_only(self.vectors.mean(axis=0))
+        callable_mean = mean.view(_CallableMean)
+        callable_mean.matrix = self.vectors
+        return callable_mean
 
     @cached_property
     def deviation(self) -> NDArray[np.float64]:
-        """The standard deviation σ = √(Σ_j (c_j − M)² / (H − 1)) per coordinate, shape (width,)."""
+        """The standard deviation σ = √(Σ_j (c_j − M)² / (H − 1)) per coordinate, shape (width,).
+
+        Note that numpy's `std` divides by H instead.
+        """
         blocks = self._centered_blocks()
         sums_of_squares = np.concatenate([(block**2).sum(axis=0) for _, block in blocks])
         degrees_of_freedom = max(len(self) - 1, 1)
@@ -114,11 +121,12 @@ class HonestVectors(NDArrayOperatorsMixin):
         return _read_only(np.array([np.sqrt(vector @ vector) for vector in self.vectors]))
 
     def project(self, direction: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the inner product ⟨c_j − M, direction⟩ for each vector, shape (H,)."""
+        """Map a direction of shape (width,) to the products ⟨c_j − M, direction⟩, shape (H,)."""
         return self._sum_over_blocks(lambda columns, block: block @ direction[columns])
 
     def combine(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the sum Σ_j weights[j] · (c_j − M) of the centered vectors, shape (width,)."""
+        """Map weights of shape (H,) to the sum Σ_j weights[j] · (c_j − M), shape (width,)."""
+        # `subok=False` makes the result a plain array instead of a `_CallableMean`.
         result = np.empty_like(self.mean, subok=False)
         for columns, centered in self._centered_blocks():
             result[columns] = weights @ centered

@@ -3,8 +3,11 @@
 A *backdoor* makes the model predict a target label for any input that contains a *trigger*, such as
 a small patch of pixels, while the model stays accurate on clean inputs.
 
-An attack with a `poisoned` method replaces the data of its device, and the device then trains as an
-honest one would. For such an attack, `view.honest` is the update computed on the poisoned data.
+The training data is split into *subsets* (shards). In each round, a device's *task* assigns it one
+or more of them, which are its *own subsets*.
+
+An attack with a `poisoned` method replaces the data of its device, and the device then follows the
+protocol. For such an attack, `view.honest` is therefore the update computed on the poisoned data.
 """
 
 from dataclasses import dataclass
@@ -21,14 +24,16 @@ from comlad.problems import LabelledObjective, Objective, Trigger, rounding_boun
 class LabelFlip:
     """Honest training on flipped labels (data poisoning).
 
-    As in Karimireddy et al., ICML 2021, label y becomes K − 1 − y, where K is the number of
-    classes. Regression targets and ±1 labels are negated. The estimator's state, such as momentum,
-    is also computed from the flipped labels.
+    Karimireddy, He and Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021,
+    arXiv 2012.10333. Label y becomes K − 1 − y, where K is the number of classes. Regression
+    targets and ±1 labels are negated. The estimator's state, such as momentum, is also computed
+    from the flipped labels.
 
     Attacker knowledge: the data of its own subsets.
     """
 
     def poisoned(self, objective: Objective) -> Objective:
+        """Return the objective with flipped labels; raises ConfigError if it has no labels."""
         if not isinstance(objective, LabelledObjective):
             raise ConfigError("the attack requires a problem with labels", code="conflict")
         return objective.with_flipped_labels()
@@ -46,8 +51,8 @@ class Backdoor(Validated):
     Attacker knowledge: the data of its own subsets.
 
     Args:
-        trigger: The pattern and its target, such as { patch = 3, target = 0 }
-            (default: [evaluation] trigger, otherwise the default trigger for the data).
+        trigger: The pattern and its target, such as { patch = 3, target = 0 } for a patch of 3×3
+            pixels (default: [evaluation] trigger if it is set, otherwise the default of each key).
         fraction: The fraction of its samples that an attacker poisons.
     """
 
@@ -56,6 +61,7 @@ class Backdoor(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
+        # An experiment that sets [evaluation] trigger has already passed it as `trigger`.
         if self.trigger is None:
             object.__setattr__(self, "trigger", Trigger())
 
@@ -68,7 +74,7 @@ class Backdoor(Validated):
             attackers: The number of attackers among which the trigger is divided. Only an attack
                 that sets `divides_trigger` is called with `rank` and `attackers`.
         """
-        assert self.trigger is not None
+        assert self.trigger is not None  # set by `__post_init__`
         return self.trigger.poisoned(objective, self.fraction, rank, attackers)
 
     def __call__(self, view: View) -> Vector:
@@ -96,9 +102,11 @@ class ModelReplacement(Backdoor):
     def __call__(self, view: View) -> Vector:
         boost = self.boost
         if boost is None:
-            n = view.participants or view.device_count
+            n = view.participants or view.device_count  # the number of devices in this round
+            # An experiment fills in `f`. Without it, or if it is 0, assume a single attacker.
             boost = n / (self.f or 1)
-        return boost * view.honest
+        poisoned_update = view.honest
+        return boost * poisoned_update
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,10 +124,11 @@ class DistributedBackdoor(Backdoor):
 
     boost: PositiveFloat = 1.0
 
-    divides_trigger = True
+    divides_trigger = True  # makes the caller pass `rank` and `attackers` to `poisoned`
 
     def __call__(self, view: View) -> Vector:
-        return self.boost * view.honest
+        poisoned_update = view.honest
+        return self.boost * poisoned_update
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,10 +149,13 @@ class BoundedBackdoor(Backdoor):
     def __call__(self, view: View) -> Vector:
         target_norm = self.norm
         if target_norm is None:
-            # Unlike `view.honest`, `coded_gradient` uses the clean data.
-            target_norm = float(np.linalg.norm(view.coded_gradient(view.task)))
-        poisoned_norm = float(np.linalg.norm(view.honest)) or 1.0
-        return target_norm / poisoned_norm * view.honest
+            clean_update = view.coded_gradient(view.task)  # computed on the unpoisoned data
+            target_norm = float(np.linalg.norm(clean_update))
+
+        poisoned_update = view.honest
+        poisoned_norm = float(np.linalg.norm(poisoned_update))
+        factor = target_norm if poisoned_norm == 0 else target_norm / poisoned_norm
+        return factor * poisoned_update
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,27 +170,30 @@ class ToleranceBackdoor(Validated):
 
     Args:
         trigger: The pattern and its target, as for `backdoor`.
-        size: The shift in units of τ. Audits that allow for rounding accept at least 2 units.
+        size: The shift in units of τ. An audit that allows for rounding tolerates 2τ or more.
     """
 
     trigger: Trigger | None = None
     size: PositiveFloat = 1.8
 
-    uses_gradients = True
+    uses_gradients = True  # see `Attack`: it cannot run on devices with their own training script
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
+        # An experiment that sets [evaluation] trigger has already passed it as `trigger`.
         if self.trigger is None:
             object.__setattr__(self, "trigger", Trigger())
 
     def __call__(self, view: View) -> Vector:
-        assert self.trigger is not None
+        assert self.trigger is not None  # set by `__post_init__`
         clean = without_local_steps(view.objective)
         poisoned = self.trigger.poisoned(clean)
         poisoned_gradient = poisoned.gradients(view.model, view.subsets).sum(axis=0)
-        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the signs to fill them.
+        # With complex-valued gradient coding, an update has two numbers per parameter. `np.resize`
+        # then repeats the signs.
         signs = np.resize(np.sign(poisoned_gradient), len(view.honest))
 
+        # `samples` has one array of sample indices per subset, whose last axis is the minibatch.
         batch_size = view.samples[0].shape[-1] if view.samples else None
         tau = rounding_bound(clean, batch_size)
         shift = self.size * tau * float(np.abs(view.honest).max())
@@ -188,7 +203,7 @@ class ToleranceBackdoor(Validated):
 def without_local_steps(objective: Objective) -> Objective:
     """Return an objective whose `gradients` are true gradients.
 
-    If devices take local steps, a view's objective wraps the problem's objective, and returns local
-    updates in place of gradients. This function removes that wrapper.
+    If devices take local steps, a view's objective is a `LocalTraining` of comlad.method. It
+    returns local updates in place of gradients, and keeps the problem's objective as `base`.
     """
     return getattr(objective, "base", objective)

@@ -240,7 +240,7 @@ class Schedule(Validated):
 
     def is_empty(self, rounds: int) -> bool:
         """Return True if the schedule includes none of the first `rounds` rounds."""
-        # Without a list of rounds, the schedule is empty exactly if it misses its first round.
+        # Without a list of rounds, the earliest attack is in round `first`, so test only that one.
         candidate_rounds = self.rounds or (self.first,)
         return not any(round < rounds and self._includes(round) for round in candidate_rounds)
 

@@ -154,13 +154,13 @@ class NormHiding(Validated):
     uses_honest_vectors = True
 
     def check(self, devices: int) -> None:
-        f = self.f or 0
+        f = 0 if self.f is None else self.f
         require(2 * f < devices, "f", f, f"must be under half of the {devices} devices")
 
     def __call__(self, view: View) -> Vector:
         sorted_norms = np.sort(view.honest_vectors.norms)
         honest_count = len(sorted_norms)
-        n = view.participants or view.device_count
+        n = view.participants or view.device_count  # the number of devices in this round
         f = n - honest_count if self.f is None else self.f
         kept_count = n - NormThresholding(self.beta).removed_count(n, f)
         # Counted from 0, this is the rank of the smallest honest norm that the aggregator may drop.

@@ -1,7 +1,9 @@
 """Read and validate configuration: TOML tables, options, TLS certificates and plug-in files.
 
-Read _fields.py first: it converts a TOML table to the dataclass that is its schema. _registry.py
-selects that dataclass by `kind`. _checks.py and _names.py build the error messages.
+A dataclass defines the keys and types of each TOML table. Read _fields.py first: it converts tables
+to dataclasses. _registry.py selects the dataclass by the table's `kind`. _checks.py and _names.py
+build the error messages. _keys.py reads TLS certificates. _plugin_files.py loads *references*,
+which are settings of the form FILE.py:NAME that name an object in a user's Python file.
 """
 
 from comlad.config._arguments import (

@@ -178,7 +178,8 @@ def _checked_arrays(source: str) -> tuple[Array, Array, Array]:
     else:
         names, arrays = read_arrays(source, _ARRAY_NAMES)
 
-    problem = f"expected input_ids and optionally {join_names(_ARRAY_NAMES[1:])}, but found {join_names(names)}"
+    optional_names = join_names(_ARRAY_NAMES[1:])
+    problem = f"expected input_ids and optionally {optional_names}, but found {join_names(names)}"
     has_valid_names = "input_ids" in names and set(names) <= set(_ARRAY_NAMES)
     check_data(has_valid_names, source, problem, "unknown-name")
 

@@ -141,7 +141,7 @@ def test_reports_the_shortfall_of_any_component(
 
 @pytest.mark.parametrize(("n", "f"), [(9, 3), (5, 2), (2, 1)])
 def test_finds_the_largest_f_that_the_vectors_support(n: int, f: int) -> None:
-    assert Aggregation(Median()).largest_f(n, most=3, least=1) == f
+    assert Aggregation(Median()).largest_f(n, max_f=3, min_f=1) == f
 
 
 def test_reports_a_trusted_device_whose_vector_is_not_finite() -> None:
