@@ -28,6 +28,8 @@ _BLOCK_VALUES = 2**16
 _INFINITY_CODE = 0x7F80
 # Rounding the scales to bfloat16 can reduce the contraction factor α by this factor.
 _SCALE_ROUNDING = 0.98
+# Below this root mean square, the squares of a chunk's values can underflow in float32.
+_MIN_FLOAT32_RMS = 1e-18
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +87,7 @@ class ChunkQuantization(Quantizer):
         octets = np.frombuffer(data, np.uint8)
         scale_codes = octets[: self._scale_bytes(dimension)].view("<u2")
         largest_code = scale_codes.max(keepdims=True, initial=0)
-        if largest_code[0] >= _INFINITY_CODE:
+        if largest_code[0] >= _INFINITY_CODE:  # a scale is infinite, NaN or negative
             scale = _from_bfloat16(largest_code)[0]
             if not np.isfinite(scale):
                 raise not_finite("a scale", scale)
@@ -157,7 +159,8 @@ class ChunkQuantization(Quantizer):
 
         levels = magnitudes  # computed in place
         levels -= offset[:, None]
-        levels /= np.where(step > 0, step, np.float32(1))[:, None]
+        nonzero_step = np.where(step > 0, step, np.float32(1))  # avoids a division by zero
+        levels /= nonzero_step[:, None]
         np.rint(levels, out=levels)
         levels.clip(0, self._top_level, out=levels)
         return levels.astype(np.uint8)
@@ -174,7 +177,9 @@ class ChunkQuantization(Quantizer):
         for chunks, scale_codes, packed in self._blocks(vector, data):
             scales = _from_bfloat16(scale_codes)
             octets = packed.astype(np.intp)
-            np.multiply(_look_up(sign_table, octets, like=chunks), scales[:, :1], out=chunks)
+            offsets = scales[:, :1]
+            # `chunks` is a view of `vector`, so this writes the result.
+            np.multiply(_look_up(sign_table, octets, like=chunks), offsets, out=chunks)
             if self.bits > 1:
                 steps = _look_up(level_table, octets, like=chunks)
                 steps *= scales[:, 1:]
@@ -207,7 +212,7 @@ def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats
     # einsum adds short rows three times as fast as sum.
     length = magnitudes.shape[1]
     rms = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
-    needs_float64 = (rms < 1e-18) | (rms == np.inf)  # the squares do not fit float32
+    needs_float64 = (rms < _MIN_FLOAT32_RMS) | (rms == np.inf)
     if needs_float64.any():
         squares = np.square(magnitudes[needs_float64], dtype=np.float64)
         rms[needs_float64] = np.sqrt(squares.mean(axis=1))
@@ -225,7 +230,7 @@ def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats
 
 def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
     """Write scales as bfloat16, rounded toward zero, and return the rounded scales."""
-    out[:] = scale.view(np.uint32) >> 16
+    out[:] = scale.view(np.uint32) >> 16  # a bfloat16 is the upper half of a float32
     return _from_bfloat16(out)
 
 

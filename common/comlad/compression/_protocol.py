@@ -94,7 +94,8 @@ def check_indices(indices: Indices, count: int, dimension: int) -> None:
     is_in_range = indices[0] >= 0 and indices[-1] < dimension
     # Reject repeated indices too, because a sparse aggregator would count them as several devices.
     # On short arrays, searching the bytes of the comparison for a zero is faster than `all()`.
-    is_ascending = 0 not in (indices[1:] > indices[:-1]).tobytes()
+    is_step_up = indices[1:] > indices[:-1]
+    is_ascending = 0 not in is_step_up.tobytes()
     if not (is_in_range and is_ascending):
         message = f"indices must be strictly ascending, from 0 to {dimension - 1}"
         raise MessageError(message, key="indices")
@@ -282,13 +283,13 @@ def _has_batch_method(cls: type, method: str) -> bool:
 
 
 def preserved_structure(compressor: Compressor) -> Preserved:
-    """The structure that a compressor declares as `preserves`, which DRACO needs for decoding."""
+    """Return the compressor's optional attribute `preserves`, which gradient decoders check."""
     return getattr(compressor, "preserves", "nothing")
 
 
 def mask_scope(compressor: Compressor) -> MaskScope:
     """The scope of the compressor's mask; "none" if it does not use one."""
-    # Not isinstance with a protocol, which is too slow to call in every round.
+    # `isinstance(compressor, SupportsMask)` would be too slow to call in every round.
     return getattr(compressor, "mask_scope", "none")
 
 
@@ -314,6 +315,7 @@ def matches_its_bytes(payload: Payload, compressor: Compressor, dimension: int, 
     message = (bytes(payload.value_bytes), payload.index_bytes)
     mask = mask_for(compressor, dimension, key)
     decoded = read_all(compressor, [message], dimension=dimension, masks=[mask])[0]
+    # `np.asarray` lets this comparison also handle dense payloads, whose indices are None.
     if not np.array_equal(np.asarray(decoded.indices), np.asarray(payload.indices)):
         return False
     return np.array_equal(decoded.values, payload.values, equal_nan=True)

@@ -28,7 +28,7 @@ _RUN_KEY_BYTES = 12
 _ROUND_BYTES = 4
 # A round-robin mask is computed this many cells at a time, so that temporaries stay in the cache.
 _BLOCK_CELLS = 2**15
-# Up to this dimension, the fastest way to draw a subset is to draw one number per coordinate.
+# Up to this dimension, the fastest way to choose coordinates is to draw one number for each.
 _MAX_SHORT_DIMENSION = 2**8
 # For splitting a uint64 into two halves.
 _HALF_BITS = np.uint64(32)
@@ -169,8 +169,8 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        fixed = server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
-        return fixed + round.to_bytes(_ROUND_BYTES, "little")
+        run_bytes = server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
+        return run_bytes + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:
         return _round_mask(key, dimension, self.kept_count(dimension))
@@ -219,7 +219,8 @@ def _short_subsets(draws: Sequence[Draws], dimension: int, count: int) -> list[I
     # index. Partitioning these integers is up to 15 times as fast as argpartition.
     keys = (uniforms * 2.0**61).astype(np.int64) | np.arange(dimension)
     keys.partition(count - 1)
-    indices = keys[:, :count] & (_MAX_SHORT_DIMENSION - 1)
+    index_mask = _MAX_SHORT_DIMENSION - 1  # the lowest 8 bits
+    indices = keys[:, :count] & index_mask
     return list(np.sort(indices))
 
 
@@ -233,12 +234,12 @@ def keyed_subset(key: bytes, dimension: int, count: int, parts: int) -> Indices:
     a small `count`, time and memory do not depend on `dimension`.
     """
     part_length = dimension // parts
-    part_count = count // parts
-    if part_count <= part_length // 2:
-        chosen = _first_distinct(key, part_length, part_count)
+    count_per_part = count // parts
+    if count_per_part <= part_length // 2:
+        chosen = _first_distinct(key, part_length, count_per_part)
     else:  # draw the omitted indices instead, since there are fewer of them
         is_kept = np.ones(part_length, bool)
-        is_kept[_first_distinct(key, part_length, part_length - part_count)] = False
+        is_kept[_first_distinct(key, part_length, part_length - count_per_part)] = False
         chosen = np.flatnonzero(is_kept)
 
     part_starts = part_length * np.arange(parts)
@@ -255,7 +256,8 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
     if count == 0:
         return np.zeros(0, np.int64)
 
-    # The expected number of draws that yield `count` distinct indices, plus a margin.
+    # Draw the expected number of indices that yields `count` distinct ones, plus a margin. The
+    # margin affects only the speed: the loop draws twice as many if there are too few.
     expected_draws = -length * np.log1p(-count / length)
     draw_count = int(expected_draws + 4 * np.sqrt(count)) + 16
     while True:

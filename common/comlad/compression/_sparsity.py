@@ -1,7 +1,7 @@
 """The base class and wire format of the built-in sparsifiers, and the top-k sparsifier.
 
-A sparsifier C keeps k of the Q coordinates of a vector g. Its contraction factor α satisfies E‖C(g)
-− g‖² ≤ (1 − α)‖g‖².
+A sparsifier C keeps k of the Q coordinates of a vector g. Its contraction factor α satisfies
+E‖C(g) − g‖² ≤ (1 − α)‖g‖².
 
 Sparsifiers Rice-code the indices of many devices as one batch. Each single-vector method calls its
 batch method with a batch of one, and subclasses can override either; see `is_batched`.
@@ -122,7 +122,7 @@ class BaseSparsifier(Validated, ABC):
 
         payloads = []
         for vector, device_draws, indices in zip(vectors, draws, selected, strict=True):
-            values = vector[indices] * scale if scale else vector[indices]
+            values = vector[indices] if scale is None else vector[indices] * scale
             payload = write(values, device_draws)
             del values  # `write` may have copied them, and they can be as large as the model
             payload.indices = indices
@@ -151,7 +151,7 @@ class BaseSparsifier(Validated, ABC):
 
         indices = read_all_indices(self, index_bytes, dimension, masks)
         values = [float_type.read(data) for data in value_bytes]
-        return list(map(Payload, values, value_bytes, indices, index_bytes))
+        return list(map(Payload, values, value_bytes, indices, index_bytes))  # one per message
 
     def read_indices(self, indices: bytes, dimension: int, mask: Indices | None) -> Indices:
         return cast("Indices", self.read_indices_batch([indices], dimension, [mask])[0])
@@ -161,7 +161,8 @@ class BaseSparsifier(Validated, ABC):
 
         Either all of the `masks` are None, or none of them is.
         """
-        if masks[0] is None:
+        has_masks = masks[0] is not None
+        if not has_masks:
             return list(decode_rows(codes, self.kept_count(dimension), dimension))
         if any(codes):  # the server chose the coordinates, so no indices may be sent
             raise wrong_size("indices", max(map(len, codes)), 0)
@@ -215,9 +216,9 @@ class TopK(BaseSparsifier):
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
-        _, counts = self._chunk_layout(dimension)
+        _, kept_per_chunk = self._chunk_layout(dimension)
         requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
-        require(bool(counts.all()), "keep", self.keep, requirement)
+        require(bool(kept_per_chunk.all()), "keep", self.keep, requirement)
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         n = len(vectors)
@@ -229,7 +230,8 @@ class TopK(BaseSparsifier):
         counts = np.full(n, self.kept_count(dimension))
         flat_indices = _largest_of_rows(_as_matrix(vectors), counts)
         row_starts = dimension * np.arange(n)
-        return list(flat_indices.reshape(n, -1) - row_starts[:, None])
+        indices = flat_indices.reshape(n, -1) - row_starts[:, None]  # shape (n, k)
+        return list(indices)
 
     def read_indices_batch(self, codes: Sequence[bytes], dimension: int, masks: Masks) -> list[Any]:
         rows = BaseSparsifier.read_indices_batch(self, codes, dimension, masks)

@@ -81,8 +81,12 @@ def read_fields(
 
 def write_fields(value: object) -> dict[str, Any]:
     """Convert a dataclass to a table for `read_fields`, omitting fields that are None."""
-    table = {field.name: getattr(value, field.name) for field in fields(value)}  # type: ignore[arg-type]
-    return {key: _to_toml_value(item) for key, item in table.items() if item is not None}
+    table = {}
+    for field in fields(value):  # type: ignore[arg-type]
+        item = getattr(value, field.name)
+        if item is not None:
+            table[field.name] = _to_toml_value(item)
+    return table
 
 
 def _to_toml_value(item: Any) -> Any:
@@ -116,10 +120,11 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     elif origin is Literal:
         if value in arguments:
             return value
-        check_renamed_value(key, value, choices=arguments)
+        check_renamed_value(key, value, choices=arguments)  # raises if it is an old name
     elif origin is tuple:
         if isinstance(value, list | tuple):
-            return tuple(_convert(key, item, arguments[0]) for item in value)
+            item_hint = arguments[0]
+            return tuple(_convert(key, item, item_hint) for item in value)
     elif hint is float and isinstance(value, int) and not is_bool:
         return _to_float(key, value)
     elif not isinstance(hint, type):
@@ -149,6 +154,7 @@ def _reads_nested_table(hint: Any, value: object) -> bool:
 
 
 def _is_nested(hint: Any) -> bool:
+    """Return True if values of this type are written as nested tables."""
     return isinstance(hint, type) and (is_dataclass(hint) or hasattr(hint, "from_table"))
 
 
@@ -205,6 +211,7 @@ def _declared_ranges(cls: Any) -> list[_FieldRange]:
         for name, hint in get_annotations(base).items():
             # The range may be inside a union, such as `PositiveInt | None`.
             for option in (hint, *get_args(hint)):
+                # `Annotated` stores its predicate and its text as `__metadata__`.
                 match getattr(option, "__metadata__", ()):
                     case (is_valid, requirement) if callable(is_valid):
                         ranges.append(_FieldRange(name, is_valid, requirement))
