@@ -321,7 +321,9 @@ def _publish_round(
 def _has_large_states(prepared: PreparedRun) -> bool:
     """Return True if the devices' optimizer states are too large to keep after a run finishes."""
     method = prepared.method
-    total_bytes = method.device_count * method.state.vectors * method.width * method.dtype.itemsize
+    total_bytes = (
+        method.device_count * method.state.vector_count * method.width * method.dtype.itemsize
+    )
     return method.state.has_optimizer and total_bytes > _LARGE_STATES_BYTES
 
 

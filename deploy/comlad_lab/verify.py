@@ -194,7 +194,7 @@ def _check_evidence(
     recorded = _recorded_digests(history, device, round)
     _require(digests == recorded, f"the evidence differs from the record: {sentence}")
 
-    extras = Extras.of(history[round].extras)
+    extras = Extras.from_values(history[round].extras)
     _require(case.assignment.extras == extras, f"the evidence has the wrong extras: {sentence}")
     # Older evidence does not state `max_staleness`, which is then read as 0.
     has_staleness = case.assignment.max_staleness in (0, history[round].max_staleness)

@@ -323,7 +323,7 @@ class Client:
         welcome = self._accept_welcome(sent)
         run = _run_identity(welcome)
         connector.admitted()  # --connect-timeout must not include a long download
-        welcome.local.load()
+        welcome.local.import_optimizer()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
 
         if self._own_data is None:
@@ -519,7 +519,7 @@ class Client:
         }
         metrics = [metrics_by_device.get(device, {}) for device in self.devices]
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
-        return Computed(payloads, report, declines=bool(local.declined(group.devices)))
+        return Computed(payloads, report, declines=bool(local.declining_devices(group.devices)))
 
 
 def _run_identity(welcome: Welcome) -> Welcome:

@@ -37,7 +37,7 @@ class ExchangeTraffic:
         audit or a recovery may transfer.
         """
         count = len(self.exchange.process)
-        state_bytes = count * method.state.vectors * method.width * method.dtype.itemsize
+        state_bytes = count * method.state.vector_count * method.width * method.dtype.itemsize
         return 2 * (self.down_bytes + reply_bound(method, count) + state_bytes)
 
 

@@ -68,7 +68,7 @@ class StateUploads:
         self._byte_count = byte_count
         self._uploads: dict[StateRequest, _Upload] = {}
 
-        vectors = method.state.vectors
+        vectors = method.state.vector_count
         if method.state.has_optimizer:  # an optimizer also keeps a counter
             vectors += 1
         self._max_bytes = estimator_state_bound(method.width, vectors)

@@ -324,7 +324,7 @@ class Case:
             common_mask_key=bytes.fromhex(values["mask_key"]),
             full_round=values["full_round"],
             max_staleness=values.get("max_staleness", 0),
-            extras=Extras.of(values.get("extras", {})),
+            extras=Extras.from_values(values.get("extras", {})),
             last_accepted=last_accepted,
             steps=[range(values["steps"])] if values.get("steps") else None,
         )

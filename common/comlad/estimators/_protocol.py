@@ -2,8 +2,10 @@
 
 An estimator determines which vector a device passes to the compressor C, and which vector the
 server derives from the message and passes to the aggregator. x_t is the model in round t, with Q
-parameters. In shapes, "width" is the length of a coded gradient: Q, or 2Q for a complex-valued
-code. In a *full round*, devices use all their samples instead of a minibatch.
+parameters. A *coded gradient* combines the gradients of a device's data subsets. In shapes, "width"
+is its length: Q, or 2Q with complex-valued gradient coding.
+
+In a *full round*, devices use all their samples instead of a minibatch.
 """
 
 import zlib
@@ -96,7 +98,7 @@ class CompressionBounds:
             raise compressor_conflict(f"{problem}; {advice}")
         return 0.0 if self.delta is None else self.delta
 
-    def require_fraction(self) -> float:
+    def require_batch_fraction(self) -> float:
         """Return `batch_fraction`, from which an estimator derives its default `probability`.
 
         Raises:
@@ -225,7 +227,8 @@ class Estimator:
         Args:
             residual: The vector that was compressed, or `decoded` if an attack chose the message.
             decoded: The vector that the server decodes from the message.
-            state: The result of `residual`, or of `update` if an attack chose the message.
+            state: The state that the method `residual` returned. If an attack chose the message,
+                that method is skipped, and this is the state that `update` returned.
         """
         return state
 
@@ -301,6 +304,7 @@ def sends_gradients(estimator: Estimator) -> bool:
     """Return True if devices send compressed gradients and keep no state."""
     if estimator.state_size.device > 0:
         return False
+    # The estimator must inherit all device-side methods unchanged.
     methods = ("sends_uncompressed", "update", "residual", "commit")
     return all(getattr(type(estimator), name) is getattr(Estimator, name) for name in methods)
 

@@ -32,6 +32,8 @@ _SHIFT = "shift"  # the shift h_i of `Diana`
 _GRADIENT = "gradient"  # the gradient estimate h_i of `ByzDashaPage`
 # The target of the last message of `ByzDashaPage`. It equals h_i, unless an attack replaced it.
 _TARGET = "target"
+
+# This text completes the error message "COMPRESSOR is biased, ".
 _NEEDS_ERROR_FEEDBACK = (
     'so it needs error feedback; set [estimator] kind = "ef21", or accept the bias with '
     "[estimator] biased = true"
@@ -92,7 +94,7 @@ class WorkerMomentum(Estimator, Validated):
         if self.start == "warm" and _MOMENTUM not in state:
             momentum = local.gradient
         else:
-            beta = self.momentum**local.elapsed
+            beta = self.momentum**local.elapsed  # decay once per round since the last update
             momentum = _moving_average(beta, state.get(_MOMENTUM, 0.0), local.gradient)
         return momentum, {_MOMENTUM: momentum}
 
@@ -205,7 +207,7 @@ class ByzVrMarina(Estimator, Validated):
         delta = bounds.require_delta("byz-vr-marina")
         if self.probability is not None:
             return self
-        probability = min(1 / (1 + delta), bounds.require_fraction())
+        probability = min(1 / (1 + delta), bounds.require_batch_fraction())
         return replace(self, probability=probability)
 
     def sends_uncompressed(self, full_round: bool, first: bool) -> bool:
@@ -265,7 +267,7 @@ class ByzDashaPage(ReplicatedEstimator, Validated):
         eta = 1 / (2 * delta + 1) if self.eta is None else self.eta
         probability = self.probability
         if probability is None:
-            fraction = bounds.require_fraction()
+            fraction = bounds.require_batch_fraction()
             probability = fraction / (1 + fraction)
         return replace(self, probability=probability, eta=eta)
 

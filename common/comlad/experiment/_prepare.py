@@ -101,7 +101,7 @@ def _resolved_components(experiment: Experiment, objective: Objective) -> dict[s
         if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
             batch_fraction = None  # only the devices know their sample counts
         else:
-            batch_fraction = experiment.sampling.share(objective)
+            batch_fraction = experiment.sampling.batch_fraction(objective)
     width = experiment.coding.width(objective.dimension)
     bounds = _bounds(compressor, width, batch_fraction)
     estimator = experiment.estimator.resolved(bounds)  # its errors name their tables themselves

@@ -262,14 +262,14 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     )
     compressors = device.possible_compressors
     aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
-    masked_by = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
+    mask_compressor = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
 
     is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
     return Method(
         local=device.local,
         estimator=estimator,
         compressor=device.compressor,
-        downlink=DownlinkStage(experiment.downlink, seed, masked_by),
+        downlink=DownlinkStage(experiment.downlink, seed, mask_compressor),
         aggregator=aggregator,
         optimizer=optimizer,
         seed=seed,

@@ -103,7 +103,7 @@ def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
 def _state_size(method: Method) -> dict[str, Any]:
     """The memory of the per-device states: on the server for all devices, and on one device."""
     server_vectors = method.estimator.state_size.server
-    device_vectors = method.state.vectors
+    device_vectors = method.state.vector_count
     vector_bytes = method.dtype.itemsize * method.width
     server_bytes = method.device_count * server_vectors * vector_bytes
     return {

@@ -25,7 +25,7 @@ from comlad.method._downlink import (
     model_checksum,
 )
 from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extras
-from comlad.method._local_steps import COUNTERS, Local
+from comlad.method._local_steps import COUNTER_NAMES, Local
 from comlad.method._local_update import (
     SAMPLES_TRAILER_BYTES,
     LocalResult,
@@ -46,7 +46,7 @@ from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
 __all__ = [
-    "COUNTERS",
+    "COUNTER_NAMES",
     "MASK_KEY_BYTES",
     "MAX_EXTRAS_BYTES",
     "MAX_UPDATES",

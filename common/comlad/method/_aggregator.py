@@ -63,20 +63,22 @@ class AggregatorInput(NamedTuple):
     context: Context
     seed: int
     round: int
-    tasks: NDArray[np.intp]  # the task index of each device, shape (N,)
+    tasks: NDArray[np.intp]  # each device's task, which selects its data subsets; shape (N,)
     state: _Arrays  # the stage's state after the previous round
-    measure: bool  # if true, the result includes the distances
+    needs_distances: bool  # if true, the stage computes `Aggregate.distances`
 
 
 class Aggregate(NamedTuple):
     """The result of the aggregator stage.
 
     Attributes:
-        values: The aggregate g_t. Its shape is (Q,), or that of `columns` if they are given.
+        values: The aggregate g_t, or the reason why the round is skipped. The shape of g_t is (Q,),
+            or that of `columns` if they are given.
         columns: The ascending coordinates that `values` belong to. All others are zero.
         is_scratch: True if the next stage may overwrite `values`.
         distances: The distance ‖v_i − g_t‖ of each vector v_i; empty if they were not measured.
-        kept: The aggregate again if a stage needs it in the next round, and otherwise None.
+        for_next_round: The same array as `values` if a stage needs it in the next round; otherwise
+            None.
         state: The stage's new state.
         suspects: The devices that the decoder of a gradient code identified as Byzantine.
         decode_failed: True if that decoder could not recover the exact mean.
@@ -86,7 +88,7 @@ class Aggregate(NamedTuple):
     columns: NDArray[Any] | None = None
     is_scratch: bool = False
     distances: Sequence[float] = ()
-    kept: Vector | None = None
+    for_next_round: Vector | None = None
     state: _Arrays = MappingProxyType({})
     suspects: tuple[int, ...] = ()
     decode_failed: bool = False
@@ -121,7 +123,7 @@ class RoundAggregator:
         """Return why n vectors are too few if f are Byzantine, or None if they may suffice."""
         return self.aggregation.shortfall(n, f)
 
-    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+    def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         """Create the collector for a round with these participants and this shared mask key."""
         return _Matrix(devices, self.width, self.dtype)
 
@@ -129,33 +131,34 @@ class RoundAggregator:
         """Combine the vectors returned by `take` of this stage's collector."""
         result = self._combine(vectors, inputs)
         if self.keeps_aggregate and not isinstance(result.values, Skipped):
-            return result._replace(kept=result.values, is_scratch=False)
+            return result._replace(for_next_round=result.values, is_scratch=False)
         return result
 
     def _combine(self, vectors: Any, inputs: AggregatorInput) -> Aggregate:
         context = inputs.context
         if self.may_overflow:
-            rows = vectors
+            rows_to_check = vectors
         else:
-            # Accepted replies are known to be finite. The check below counts finite rows, so a
-            # placeholder with the same number of rows saves it a scan of the vectors.
+            # Accepted replies are known to be finite. The check below only counts finite rows, so
+            # pass a small placeholder with the same number of rows, and avoid scanning the vectors.
             device_count = len(context.devices or ())
-            rows = np.zeros((device_count, 1))
-        reason = self.aggregation.matrix_shortfall(rows, context)
+            rows_to_check = np.zeros((device_count, 1))
+        reason = self.aggregation.matrix_shortfall(rows_to_check, context)
         if reason is not None:
             return Aggregate(Skipped(reason))
 
         try:
-            return self._aggregate(vectors, context, inputs.measure)
+            return self._aggregate(vectors, context, inputs.needs_distances)
         except NormOverflowError as error:  # the run has diverged
             return Aggregate(Skipped(str(error)))
 
-    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+    def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         values = self.aggregation(vectors, context)
-        distances = _distances(vectors, values) if measure else ()
+        distances = _distances(vectors, values) if needs_distances else ()
         return Aggregate(values, distances=distances)
 
     def _empty_aggregate(self) -> Vector:
+        """Return an uninitialized array of shape (width,) that receives the aggregate."""
         dtype = np.float64 if self.keeps_aggregate else self.model_dtype
         return recycled(self.width, dtype)
 
@@ -171,11 +174,13 @@ def round_aggregator(
 
     Args:
         dense: The default stage, whose settings the selected stage inherits.
-        compressors: The method's `possible_compressors`.
-        rounding: The method's `rounding`, which a decoder uses as its tolerance.
+        coding: The gradient code. If it can be decoded, a decoder replaces the aggregator.
+        estimator: The gradient estimator. If it transforms the messages, the vectors are dense.
+        compressors: Every compressor that a device may use, starting with the configured one.
+        rounding: The relative rounding error of a received vector, which a decoder tolerates.
     """
     if isinstance(coding, DecodableCoding):
-        decoder_settings = vars(replace(dense, may_overflow=True))
+        decoder_settings = {**vars(dense), "may_overflow": True}
         return _DecodingAggregator(**decoder_settings, coding=coding, rounding=rounding)
     if not aggregates_messages(estimator):
         return dense
@@ -183,7 +188,8 @@ def round_aggregator(
     settings = vars(dense)
     aggregation = dense.aggregation
     first_stage = chain_stages(compressors[0])[0]
-    if isinstance(first_stage, Sparsifier) and len(compressors) == 1:
+    is_always_compressed = len(compressors) == 1
+    if isinstance(first_stage, Sparsifier) and is_always_compressed:
         if _can_aggregate_mask(aggregation, first_stage):
             return _MaskAggregator(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
@@ -197,7 +203,7 @@ def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> boo
     """Return True if only the columns of a mask that all devices share need to be aggregated."""
     if mask_scope(sparsifier) != "round":
         return False
-    if isinstance(sparsifier, RoundRobin):  # by definition, it aggregates only the round's columns
+    if isinstance(sparsifier, RoundRobin):  # it is defined to aggregate only the kept columns
         return True
 
     # For other masks, leaving out the all-zero columns must not change the result. That is known
@@ -215,7 +221,7 @@ def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, widt
         return False
     if sparsifier.kept_count(width) > _MAX_DENSITY * width:
         return False
-    return can_use_shortcut(type(aggregation.rule), "__call__", "aggregate_sparse")
+    return can_use_shortcut(type(aggregation.rule), method="__call__", shortcut="aggregate_sparse")
 
 
 def _distances(vectors: Any, aggregate: Vector) -> Sequence[float]:
@@ -231,15 +237,15 @@ class _MaskAggregator(RoundAggregator):
     compressor: Compressor
     uses_shared_mask = True
 
-    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+    def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         columns = cast("SupportsMask", self.compressor).mask(self.width, mask_key)
         return _MaskedMatrix(devices, columns, self.dtype)
 
-    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+    def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         matrix, columns = vectors
         if context.previous is not None:
             context = replace(context, previous=context.previous[columns])
-        result = super()._aggregate(matrix, context, measure)
+        result = super()._aggregate(matrix, context, needs_distances)
         if self.allows_columns:
             return result._replace(columns=columns)
 
@@ -252,23 +258,23 @@ class _MaskAggregator(RoundAggregator):
 class _BlockAggregator(RoundAggregator):
     """Aggregates long vectors one block of columns at a time, as they were received."""
 
-    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+    def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         return _Payloads(shares_indices=bool(mask_key), dtype=self.dtype)
 
-    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+    def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         rows = Rows(vectors, self.width, self.dtype)
         values = self.aggregation.aggregate_lazy_rows(rows, context, self._empty_aggregate())
-        distances = _distances(rows, values) if measure else ()
+        distances = _distances(rows, values) if needs_distances else ()
         return Aggregate(values, is_scratch=True, distances=distances)
 
 
 class _SparseAggregator(RoundAggregator):
     """Aggregates sparse vectors without expanding them."""
 
-    def open(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+    def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         return _Payloads(shares_indices=bool(mask_key))
 
-    def _aggregate(self, vectors: Any, context: Context, measure: bool) -> Aggregate:
+    def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         rule = cast("SparseAggregator", self.aggregation.rule)
         clipped = vectors
         for clipping in self.aggregation.before:
@@ -282,13 +288,13 @@ class _SparseAggregator(RoundAggregator):
         parts = _sparse.aggregate_blocks(rule, clipped, context, self.width)
         columns = None
         if self.allows_columns and _sparse.is_mostly_zero(clipped, self.width):
-            columns, values = _sparse.nonzero(parts)
+            columns, values = _sparse.join_nonzero(parts)
         else:
             values = self._empty_aggregate()
             for start, part in parts:
                 values[start : start + len(part)] = part
 
-        distances = _sparse.distances(vectors, values, columns) if measure else ()
+        distances = _sparse.distances(vectors, values, columns) if needs_distances else ()
         return Aggregate(values, columns=columns, is_scratch=columns is None, distances=distances)
 
 
@@ -340,7 +346,7 @@ class _Matrix:
     """
 
     def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
-        self._rows = {device: row for row, device in enumerate(devices)}
+        self._row_by_device = {device: row for row, device in enumerate(devices)}
         self._matrix: Any
         if width < _MIN_LONG_WIDTH:
             self._matrix = np.empty((len(devices), width), dtype)
@@ -350,14 +356,14 @@ class _Matrix:
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
         for device, payload in zip(devices, payloads, strict=True):
-            payload.write_to(self._matrix[self._rows[device]])
+            payload.write_to(self._matrix[self._row_by_device[device]])
 
     def take(self, devices: Sequence[int]) -> Any:
         matrix = self._matrix
         self._matrix = None
-        if len(devices) < len(matrix):  # compact in place: a copy would double the memory
+        if len(devices) < len(matrix):  # close the gaps in place; a copy would double the memory
             for row, device in enumerate(devices):
-                matrix[row] = matrix[self._rows[device]]
+                matrix[row] = matrix[self._row_by_device[device]]
         return matrix[: len(devices)]
 
 
@@ -370,14 +376,20 @@ class _MaskedMatrix(_Matrix):
 
     def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
         for device, payload in zip(devices, payloads, strict=True):
-            self._matrix[self._rows[device]] = payload.values
+            self._matrix[self._row_by_device[device]] = payload.values
 
     def take(self, devices: Sequence[int]) -> Any:
         return super().take(devices), self._columns
 
 
 class _Payloads:
-    """Collects indices and values as received; values wider than `dtype` are narrowed to it."""
+    """Collects the indices and values of each payload, without expanding them to a dense vector.
+
+    Args:
+        shares_indices: True if all devices send the same coordinates. The payloads then share one
+            array of indices. Otherwise each array is converted to int32, to save memory.
+        dtype: Values of a wider type are converted to this type; None keeps all types.
+    """
 
     def __init__(self, *, shares_indices: bool, dtype: np.dtype[Any] | None = None) -> None:
         self._shares_indices = shares_indices

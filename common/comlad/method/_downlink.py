@@ -107,7 +107,7 @@ class ModelUpdate(NamedTuple):
     """C(x − w) of one round in its wire format."""
 
     base: int  # the id of the model to which the update is added
-    kept: int  # the number of values
+    value_count: int
     values: bytes
     indices: bytes  # Rice-coded; empty if all coordinates are sent, or a mask determines them
     mask_key: bytes  # the key of that shared mask, or empty
@@ -130,15 +130,15 @@ class SentModel:
     updates: tuple[ModelUpdate, ...] = ()  # the most recent updates, oldest first
 
     @classmethod
-    def first(cls, model: Vector) -> "SentModel":
+    def initial(cls, model: Vector) -> "SentModel":
         """Return the initial state, in which devices have the exact `model`. It is not copied."""
         return cls(model, _digest(_bytes_of(model)))
 
-    def after(self, change: Payload, mask_key: bytes) -> "SentModel":
+    def with_change(self, change: Payload, mask_key: bytes) -> "SentModel":
         """The model after adding a compressed change, which is also appended to `updates`."""
         update = ModelUpdate(
             base=self.id,
-            kept=len(change.values),
+            value_count=len(change.values),
             values=bytes(change.value_bytes),
             indices=change.index_bytes,
             mask_key=mask_key,
@@ -153,13 +153,13 @@ class SentModel:
     def to_arrays(self, updates: int = 1) -> dict[str, NDArray[Any]]:
         """The arrays for a snapshot, including this many of the newest updates.
 
-        The array "numbers" has the model's id, followed by `base` and `kept` of each update.
+        The array "numbers" has the model's id, followed by each update's `base` and `value_count`.
         """
         arrays = {"model": self.model}
         numbers = [self.id]
         newest_first = self.updates[::-1]
         for age, update in enumerate(newest_first[:updates]):
-            numbers += [update.base, update.kept]
+            numbers += [update.base, update.value_count]
             for field in _BYTE_FIELDS:
                 arrays[_array_name(field, age)] = np.frombuffer(getattr(update, field), np.uint8)
         arrays["numbers"] = np.array(numbers, np.uint64)
@@ -173,13 +173,14 @@ class DownlinkStage:
     settings: Downlink
     seed: int
     # The uplink compressor, if each server step changes only the coordinates of its shared mask.
-    masked_by: Compressor | None
+    mask_compressor: Compressor | None
 
     def start(self, model: Vector, saved: Mapping[str, NDArray[Any]]) -> SentModel | None:
         """The stage's initial state; None without `bits`.
 
         Args:
-            saved: The result of `SentModel.to_arrays` if a run is resumed, and otherwise empty.
+            model: The server's exact model, shape (Q,).
+            saved: The snapshot arrays from `SentModel.to_arrays` if a run resumes; otherwise empty.
 
         Raises:
             ConfigError: The saved model does not have the type and shape of `model`.
@@ -187,7 +188,7 @@ class DownlinkStage:
         if self.settings.bits is None:
             return None
         if not saved:
-            return SentModel.first(model)
+            return SentModel.initial(model)
 
         saved_model = saved.get("model")
         expected = (model.dtype, model.shape)
@@ -197,11 +198,11 @@ class DownlinkStage:
 
         model_id, *numbers = saved["numbers"].tolist()
         bases = numbers[::2]
-        kept_counts = numbers[1::2]
+        value_counts = numbers[1::2]
         newest_first = []
-        for age, (base, kept) in enumerate(zip(bases, kept_counts, strict=True)):
+        for age, (base, value_count) in enumerate(zip(bases, value_counts, strict=True)):
             data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}
-            newest_first.append(ModelUpdate(base, kept, **data))
+            newest_first.append(ModelUpdate(base, value_count, **data))
         return SentModel(saved_model, model_id, tuple(reversed(newest_first)))
 
     def broadcast(
@@ -248,11 +249,11 @@ class DownlinkStage:
             largest = TopK(self.settings.keep).compress(new_model - sent.model, draws)
             indices = largest.indices
             index_bytes = largest.index_bytes
-        elif self.masked_by is not None:
-            indices = mask_for(self.masked_by, dimension, mask_key)
+        elif self.mask_compressor is not None:
+            indices = mask_for(self.mask_compressor, dimension, mask_key)
             sent_mask_key = mask_key
         else:
-            indices = self._sparse_change(model, stepped)
+            indices = self._changed_coordinates(model, stepped)
             if indices is not None:
                 index_bytes = encode_indices(indices, dimension)
 
@@ -267,9 +268,9 @@ class DownlinkStage:
         change = Payload(
             quantized.values, quantized.value_bytes, indices=indices, index_bytes=index_bytes
         )
-        return sent.after(change, sent_mask_key)
+        return sent.with_change(change, sent_mask_key)
 
-    def _sparse_change(self, model: Vector, stepped: Stepped) -> _Indices | None:
+    def _changed_coordinates(self, model: Vector, stepped: Stepped) -> _Indices | None:
         """Return the coordinates that a step changed, or None if sending all takes fewer bytes."""
         if stepped.changed is not None:
             is_shorter = self._is_sparse_shorter(len(stepped.changed), len(model))
@@ -301,7 +302,7 @@ class DownlinkStage:
         return permutation, None
 
     def omits_identity(self, coding: Coding) -> bool:
-        """Return True if the permutation is sent only in rounds in which it is not the identity."""
+        """Return True if the permutation of the subsets is omitted whenever it is the identity."""
         is_fixed = isinstance(coding, Cyclic) and coding.tasks == "fixed"
         return is_fixed and self.settings.permutation is None
 

@@ -1,7 +1,7 @@
 """The extra fields of a round's plan: named JSON values for the devices' local update.
 
 The wire format, snapshots, audit evidence, the rollback history and the round records all copy an
-`Extras` as a whole, so none of them names a field. To add a field, change two places:
+`Extras` as a whole, without knowing its fields. So a new field needs changes in only two places:
 
 - The server sets it in `Job.plan_extras`.
 - A local update declares it in `LocalUpdate.extra_fields`, and reads it from `TaskBatch.extras`.
@@ -16,7 +16,7 @@ from typing import Any
 
 from comlad.errors import MessageError
 
-# The extras are part of every Round and of every line of rounds.jsonl, so they must stay small.
+# The extras are part of every `Round` message and of every line of rounds.jsonl, so they must stay small.
 MAX_EXTRAS_BYTES = 2**14
 # The limit on nested objects and arrays. It keeps recursive code safe from a hostile server.
 _MAX_DEPTH = 16
@@ -39,8 +39,8 @@ class Extras:
     data: bytes = b""
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> "Extras":
-        """Serialize JSON values by name. Equal values give equal bytes, in any order of keys."""
+    def from_values(cls, values: Mapping[str, Any]) -> "Extras":
+        """Serialize named JSON values. The bytes do not depend on the order of the keys."""
         if not values:
             return cls()
         normalized = json.loads(json.dumps(dict(values)))  # turns keys into strings before sorting
@@ -67,22 +67,23 @@ class Extras:
             return
         size = len(self.data)
         if size > MAX_EXTRAS_BYTES:
-            raise _invalid(f"must have at most {MAX_EXTRAS_BYTES:,} bytes, but has {size:,}")
+            raise _extras_error(f"must have at most {MAX_EXTRAS_BYTES:,} bytes, but has {size:,}")
 
         try:
             values = self.to_json()
             json.dumps(values, allow_nan=False)  # the parser accepts NaN, and reads 1e999 as inf
         except (ValueError, RecursionError) as error:
-            raise _invalid("must be JSON in UTF-8, with finite numbers") from error
+            raise _extras_error("must be JSON in UTF-8, with finite numbers") from error
         if not isinstance(values, dict) or not _is_shallow(values, _MAX_DEPTH):
-            raise _invalid(f"must be a JSON object with at most {_MAX_DEPTH} levels")
+            raise _extras_error(f"must be a JSON object with at most {_MAX_DEPTH} levels")
 
         for name, value in values.items():
             if name not in fields:
                 fix = "use the same version of comlad as the server"
-                raise _invalid(f"has the unknown field {name[:40]!r}; {fix}")
-            if not fields[name](value):
-                raise _invalid(f"has an invalid value for {name!r}")
+                raise _extras_error(f"has the unknown field {name[:40]!r}; {fix}")
+            is_valid = fields[name]
+            if not is_valid(value):
+                raise _extras_error(f"has an invalid value for {name!r}")
 
 
 NO_EXTRAS = Extras()
@@ -96,5 +97,5 @@ def _is_shallow(value: Any, levels: int) -> bool:
     return levels > 0 and all(_is_shallow(child, levels - 1) for child in children)
 
 
-def _invalid(problem: str) -> MessageError:
+def _extras_error(problem: str) -> MessageError:
     return MessageError(f"Round.extras {problem}", key="Round.extras")

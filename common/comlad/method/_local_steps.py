@@ -23,7 +23,7 @@ _Subsets = NDArray[np.intp]
 # omitted while it is 0.
 TRAINED_ROUNDS = "trained_rounds"
 _SKIPPED_STEPS = "skipped_steps"
-COUNTERS = (TRAINED_ROUNDS, _SKIPPED_STEPS)
+COUNTER_NAMES = (TRAINED_ROUNDS, _SKIPPED_STEPS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Local(Validated):
         whole_steps = int(self.budget_s / step_seconds + 1e-9)
         return max(whole_steps, 1)
 
-    def load(self) -> None:
+    def import_optimizer(self) -> None:
         """Import the optimizer's library now, so that the first round does not wait for it."""
         if self.optimizer is not None:
             self.optimizer.load()
@@ -87,8 +87,8 @@ class LocalTraining(Objective):
     """Wraps an objective, so that the "gradient" of a subset is its update after K local steps.
 
     The wrapped objective has one loss f_k per data subset k. It is the sum of the losses of the
-    subset's m_k samples, multiplied by a scale s_k. A step uses the gradient of the mean loss, ∇f_k
-    / w_k, with the weight w_k = s_k m_k. For an objective without samples, w_k = 1.
+    subset's m_k samples, multiplied by a scale s_k. A step uses the gradient of the mean loss,
+    ∇f_k / w_k, with the weight w_k = s_k m_k. For an objective without samples, w_k = 1.
 
     Let x_j be the local model after j steps. With plain SGD at the learning rate γ, the update is
     w_k (x_0 − x_K) / γ = Σ_j ∇f_k(x_j). If the server multiplies the mean of these updates by γ and
@@ -144,11 +144,22 @@ class LocalTraining(Objective):
         map_rows(train, len(subsets), self.base.threads)
         return updates
 
-    @np.errstate(over="ignore", invalid="ignore")  # each thread has its own setting
+    @np.errstate(
+        over="ignore", invalid="ignore"
+    )  # numpy's error state is per thread, so set it here
     def sum_gradients(
         self, model: Vector, subset: _Subsets, samples: Samples | None, total: Vector, steps: Steps
     ) -> None:
-        """Take plain SGD steps on a `subset` of shape (1,), and write the update into `total`."""
+        """Take plain SGD steps on one subset, and write the sum of the gradients into `total`.
+
+        Args:
+            model: The model at which the steps start, shape (Q,). It is not modified.
+            subset: The index of the subset, shape (1,).
+            samples: One array with the sample indices of each step, shape (K, batch size); None
+                uses the whole subset.
+            total: Receives the sum, shape (Q,). With k < K steps, it is multiplied by K / k.
+            steps: The steps to take.
+        """
         assert self._local.learning_rate is not None  # set by `prepare`
         local_model = model.copy()
         rate = self._local.learning_rate / self._weight(subset[0])
@@ -185,12 +196,12 @@ class LocalTraining(Objective):
 
         if TRAINED_ROUNDS in state:
             moments = [np.array(state[name]) for name in optimizer.moment_names]
-            rounds = state[TRAINED_ROUNDS]
+            trained_rounds = state[TRAINED_ROUNDS]
         else:
             moments = [np.zeros_like(model) for _ in optimizer.moment_names]
-            rounds = np.zeros(1, model.dtype)
-        skipped = state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
-        steps_done = _steps_done(rounds, skipped, full_steps)
+            trained_rounds = np.zeros(1, model.dtype)
+        skipped_steps = state.get(_SKIPPED_STEPS, np.zeros(1, model.dtype))
+        steps_done = _steps_done(trained_rounds, skipped_steps, full_steps)
 
         if steps is None:
             steps = self._all_steps
@@ -198,11 +209,12 @@ class LocalTraining(Objective):
         else:
             start = model.copy()
 
-        weights = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
+        # Dividing the d gradients by these numbers and adding them gives their mean. Shape (d, 1).
+        divisors = np.array([[self._weight(k) * len(subsets)] for k in subsets], model.dtype)
         for step in steps:
             gradients = self._gradients(model, subsets, samples, step)
-            if (weights != 1).any():
-                gradients /= weights
+            if (divisors != 1).any():
+                gradients /= divisors
             gradient = gradients[0] if len(gradients) == 1 else gradients.sum(axis=0)
             optimizer.step(model, gradient, moments, steps_done + step)
             del gradient, gradients  # the next gradient can reuse their memory
@@ -213,10 +225,10 @@ class LocalTraining(Objective):
             model += start
 
         new_state = dict(zip(optimizer.moment_names, moments, strict=True))
-        new_state[TRAINED_ROUNDS] = rounds + 1
-        skipped = skipped + (full_steps - len(steps))
-        if skipped.any():
-            new_state[_SKIPPED_STEPS] = skipped
+        new_state[TRAINED_ROUNDS] = trained_rounds + 1
+        skipped_steps = skipped_steps + (full_steps - len(steps))
+        if skipped_steps.any():
+            new_state[_SKIPPED_STEPS] = skipped_steps
         return new_state
 
     def _gradients(

@@ -60,7 +60,7 @@ class LocalUpdate:
     vector that the device sends, which is called the coded gradient.
     """
 
-    # It has one loss per subset, but may lack the data of subsets that these devices never compute.
+    # The objective has one loss per subset. It may lack the data of other devices' subsets.
     objective: Objective
     coding: Coding
     device_count: int
@@ -73,7 +73,7 @@ class LocalUpdate:
 
     @property
     def update_objective(self) -> Objective:
-        """The objective whose "gradient" of a subset is that subset's update."""
+        """The objective whose `gradients` method returns each subset's update in this stage."""
         return self.objective
 
     @property
@@ -83,7 +83,8 @@ class LocalUpdate:
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         """Compute the update of each device, given its state before the round."""
-        if not len(batch.buffers):
+        has_buffers = len(batch.buffers) > 0  # such as BatchNorm statistics
+        if not has_buffers:
             return self._updates(batch, states)
 
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
@@ -106,28 +107,28 @@ class LocalUpdate:
         gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
         return gradients, _no_states(len(rows))
 
-    def declined(self, devices: Sequence[int]) -> set[int]:
+    def declining_devices(self, devices: Sequence[int]) -> set[int]:
         """Return those `devices` that chose to send no update in their latest round."""
         return set()
 
-    def outgoing(
+    def finalize_payloads(
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
         """Adjust the compressed updates of these devices before they are sent."""
         return payloads
 
-    def lazy(self) -> "LocalUpdate":
+    def with_lazy_gradients(self) -> "LocalUpdate":
         """Return an equivalent stage that computes only the coordinates that the caller reads.
 
-        The result is this stage itself if that is impossible, or if the model is too small to gain.
+        The result is `self` if there is no such stage, or if it saves no time for a small model.
         """
         can_defer = (
             type(self) is LocalUpdate
             and self.objective.dimension >= _MIN_LAZY_DIMENSION
             and self.minibatches.size is None
             and not len(self.objective.initial_buffers())
-            and can_use_shortcut(type(self.objective), "gradients", "gradients_at")
-            and can_use_shortcut(type(self.coding), "encode", "coordinate_wise")
+            and can_use_shortcut(type(self.objective), method="gradients", shortcut="gradients_at")
+            and can_use_shortcut(type(self.coding), method="encode", shortcut="coordinate_wise")
         )
         if not can_defer:
             return self
@@ -174,7 +175,7 @@ class GradientPairs(LocalUpdate):
 
 
 class PseudoGradients(LocalUpdate):
-    """Takes K plain SGD steps on each subset, and codes the sums of their gradients (FedAvg)."""
+    """Takes K plain SGD steps on each subset, and encodes each sum of K gradients (FedAvg)."""
 
     @cached_property
     def update_objective(self) -> LocalTraining:
@@ -281,17 +282,18 @@ class ScriptUpdate(LocalUpdate):
         device_ids = batch.subsets[:, 0].tolist()  # with scripts, device k has only subset k
         scripts = [self.scripts[device] for device in device_ids]
 
-        base = sha256(np.ascontiguousarray(batch.model).data)
-        base.update(batch.buffers.tobytes())
-        base.update(batch.extras.data)
+        base_hash = sha256(np.ascontiguousarray(batch.model).data)
+        base_hash.update(batch.buffers.tobytes())
+        base_hash.update(batch.extras.data)
 
         # Start all scripts before waiting for any, so that they train concurrently.
         updates = []
         for script, state in zip(scripts, states, strict=True):
-            start = self.estimator.start_model(batch.model, state)
-            script.start(batch.round, base.digest(), start, batch.buffers)
-            # An update is x_t − y = (x_t − start) + (start − y). The second term is added below.
-            offset = np.subtract(batch.model, start, out=start)
+            start_model = self.estimator.start_model(batch.model, state)
+            script.start(batch.round, base_hash.digest(), start_model, batch.buffers)
+            # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The next loop adds
+            # the second term.
+            offset = np.subtract(batch.model, start_model, out=start_model)
             updates.append(LocalGradient(batch.model, offset))
 
         for script, update in zip(scripts, updates, strict=True):
@@ -301,15 +303,15 @@ class ScriptUpdate(LocalUpdate):
                 update.buffers = result.buffers
         return updates, _no_states(len(updates))
 
-    def declined(self, devices: Sequence[int]) -> set[int]:
+    def declining_devices(self, devices: Sequence[int]) -> set[int]:
         return {device for device in devices if self.scripts[device].result().change is None}
 
-    def outgoing(
+    def finalize_payloads(
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
         """Drop the payloads of scripts that sent no update, and append any sample counts."""
         return [
-            _outgoing(self.scripts[device].result(), payload)
+            _with_sample_count(self.scripts[device].result(), payload)
             for device, payload in zip(devices, payloads, strict=False)
         ]
 
@@ -319,7 +321,8 @@ def _no_states(count: int) -> Sequence[StateVectors]:
     return [{}] * count
 
 
-def _outgoing(result: ScriptResult, payload: Payload | None) -> Payload | None:
+def _with_sample_count(result: ScriptResult, payload: Payload | None) -> Payload | None:
+    """Append the script's sample count, if any, to the payload; None if it sends no update."""
     if payload is None or result.change is None:
         return None
     trailer = result.samples.to_bytes(SAMPLES_TRAILER_BYTES, "little") if result.samples else b""
@@ -334,7 +337,7 @@ class _LazyGradients(LocalUpdate):
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         device_count, subsets_per_device = batch.subsets.shape
-        # Devices that may share subsets are faster with whole gradients, which they can reuse.
+        # If devices may share subsets, it is faster to compute each whole gradient once.
         if device_count > 1 and subsets_per_device > 1:
             return super().__call__(batch, states)
 

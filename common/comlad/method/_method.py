@@ -1,9 +1,12 @@
-"""`Method`: the stages of a round, and the facts that follow from their combination."""
+"""`Method`: the stages of a round, and properties that depend on several stages.
+
+In a *full round*, devices use all their samples instead of a minibatch. A *mask* is a set of
+coordinates that a sparsifier keeps; server and device both derive it from a short *mask key*.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -46,7 +49,7 @@ class StateLayout(NamedTuple):
         return self.optimizer is not None
 
     @property
-    def vectors(self) -> int:
+    def vector_count(self) -> int:
         """The number of model-sized vectors in the state of one device."""
         moments = () if self.optimizer is None else self.optimizer.moment_names
         return self.estimator.state_size.device + len(moments)
@@ -64,7 +67,7 @@ class StateLayout(NamedTuple):
     @property
     def is_recoverable(self) -> bool:
         """True if the server has a copy of the whole state, so that a device can restore it."""
-        return not self.has_optimizer and self.vectors == len(self.estimator.replicated)
+        return not self.has_optimizer and self.vector_count == len(self.estimator.replicated)
 
     @property
     def is_identified_by_reply(self) -> bool:
@@ -126,9 +129,10 @@ class DeviceMethod:
         The first is the configured compressor. If the estimator sends some updates uncompressed,
         the second is the identity compressor for those updates.
         """
-        for full_round, is_first in product((False, True), repeat=2):
-            if self.estimator.sends_uncompressed(full_round, is_first):
-                return self.compressor, uncompressed(self.compressor)
+        for full_round in (False, True):
+            for is_first in (False, True):
+                if self.estimator.sends_uncompressed(full_round, is_first):
+                    return self.compressor, uncompressed(self.compressor)
         return (self.compressor,)
 
     def compressors(self, full_round: bool, is_first: Iterable[bool]) -> list[Compressor]:
@@ -141,9 +145,10 @@ class DeviceMethod:
         return [for_first_reply if first else for_later_reply for first in is_first]
 
     def _compressor_for(self, full_round: bool, is_first: bool) -> Compressor:
-        # Return the cached objects, because callers group devices by the compressor's identity.
+        # Return the cached objects, because callers compare compressors with `is` or `id`.
         if self.estimator.sends_uncompressed(full_round, is_first):
-            return self.possible_compressors[1]
+            _, identity = self.possible_compressors
+            return identity
         return self.compressor
 
 
@@ -155,7 +160,7 @@ class Method(DeviceMethod):
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
     seed: int  # the seed of the server's random streams
-    trailer_bytes: int = 0  # the number of bytes that hooks append to each reply
+    trailer_bytes: int = 0  # the bytes that features such as audits append to each reply
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
     @property

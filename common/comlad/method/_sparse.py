@@ -57,26 +57,27 @@ def aggregate_blocks(
 
         columns = np.concatenate(indices, dtype=np.int64) - start
         block_values = np.concatenate(values, dtype=np.float64)
+        width = end - start
         yield (
             start,
-            rule.aggregate_sparse(columns, block_values, total_weight, end - start, block_context),
+            rule.aggregate_sparse(columns, block_values, total_weight, width, block_context),
         )
 
 
 def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
-    """Return True if the aggregate is so long and sparse that `nonzero` saves time."""
+    """Return True if the aggregate is so long and sparse that `join_nonzero` saves time."""
     if dimension < _BLOCK_WIDTH:
         return False
     value_count = sum(len(vector.indices) for vector in vectors)
     return value_count <= _MAX_NONZERO_FRACTION * dimension
 
 
-def nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
-    """Join the results of `aggregate_blocks` into a sparse vector."""
+def join_nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
+    """Join the nonzero values of the dense blocks from `aggregate_blocks` into a sparse vector."""
     indices = []
     values = []
     for start, part in parts:
-        kept = np.flatnonzero(part != 0)  # several times faster than on the floats
+        kept = np.flatnonzero(part != 0)  # `flatnonzero` is much faster on booleans than on floats
         indices.append(start + kept)
         values.append(part[kept])
     return SparseVector(np.concatenate(indices), np.concatenate(values))
@@ -112,6 +113,7 @@ def _values_at(
     if columns is None:
         return np.asarray(aggregate[indices], np.float64)
 
+    # Find the coordinates that both arrays contain, and their positions in each array.
     _, in_indices, in_columns = np.intersect1d(
         indices, columns, assume_unique=True, return_indices=True
     )

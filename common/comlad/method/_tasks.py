@@ -1,4 +1,8 @@
-"""The tasks of several devices in one round, and the minibatches that they draw."""
+"""The tasks of several devices in one round, and the minibatches that they draw.
+
+The training data is split into *subsets* (shards). A device's *task* is a number that selects the d
+subsets on which it trains in a round. K is the number of local steps.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -41,8 +45,8 @@ class Sampling(Validated):
 
     batch_size: PositiveInt32 | None = None
 
-    def share(self, objective: Objective) -> float:
-        """Return the share of all samples that one minibatch from each subset covers.
+    def batch_fraction(self, objective: Objective) -> float:
+        """Return the fraction of all samples that is covered by one minibatch from each subset.
 
         Raises:
             ConfigError: A batch size is set, but the objective has a subset without samples.
@@ -50,7 +54,7 @@ class Sampling(Validated):
         size = self.batch_size
         if size is None:
             return 1.0
-        if not isinstance(objective, FiniteSumObjective) or not objective.sizes.min():
+        if not isinstance(objective, FiniteSumObjective) or objective.sizes.min() == 0:
             hint = "minibatches require a problem with samples in every subset"
             raise invalid_value_error("batch_size", size, "must not be set", hint, code="conflict")
         return float(np.minimum(objective.sizes, size).sum() / objective.sizes.sum())
@@ -78,8 +82,11 @@ class TaskBatch:
 
     def samples_of(self, row: int) -> Samples | None:
         """The minibatches of one device, one per subset; None for all samples."""
-        load = self.subsets.shape[1]
-        return None if self.samples is None else self.samples[row * load : (row + 1) * load]
+        if self.samples is None:
+            return None
+        subsets_per_device = self.subsets.shape[1]
+        start = row * subsets_per_device
+        return self.samples[start : start + subsets_per_device]
 
     def select(self, rows: Sequence[int]) -> "TaskBatch":
         """The batch of the devices in these rows."""
@@ -122,9 +129,9 @@ class Minibatches(NamedTuple):
         all_sizes = cast("FiniteSumObjective", objective).sizes[subsets].tolist()
         for key, sizes in zip(keys, all_sizes, strict=True):
             rng = device_generator(key, Purpose.SAMPLING, batch.round)
-            by_step = []
+            by_step = []  # by_step[step][j] is the minibatch from the j-th subset
             for _ in range(self.steps or 1):
-                by_step.append([_draw(rng, count, self.size) for count in sizes])
+                by_step.append([_draw_minibatch(rng, count, self.size) for count in sizes])
             if self.steps:
                 samples.extend(np.stack(of_subset) for of_subset in zip(*by_step, strict=True))
             else:
@@ -132,7 +139,7 @@ class Minibatches(NamedTuple):
         return replace(batch, samples=samples)
 
 
-def _draw(rng: Generator, count: int, size: int) -> NDArray[np.intp]:
+def _draw_minibatch(rng: Generator, count: int, size: int) -> NDArray[np.intp]:
     """Draw `size` of `count` positions without replacement, or all if there are too few."""
     if size >= count:
         return np.arange(count)

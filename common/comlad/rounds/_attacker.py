@@ -69,7 +69,7 @@ def device_group(
             return group
 
     if sends_gradients(method.estimator) and _is_data_independent(method):
-        lazy_method = replace(method, local=method.local.lazy())
+        lazy_method = replace(method, local=method.local.with_lazy_gradients())
         return replace(group, method=lazy_method)
     return group
 

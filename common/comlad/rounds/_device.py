@@ -213,7 +213,7 @@ def device_messages(
                 attack=interceptor.attack_states.get(device, {}),
                 simulated=interceptor.simulated.get(device),
             )
-    return group.method.local.outgoing(group.devices, payloads), after
+    return group.method.local.finalize_payloads(group.devices, payloads), after
 
 
 def _attach_steps(payloads: Payloads, steps: Sequence[Steps], full_steps: int) -> None:

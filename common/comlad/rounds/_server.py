@@ -83,7 +83,7 @@ def close_round(
     new_state = replace(
         advanced,
         model=stepped.model,
-        aggregate=result.kept,
+        aggregate=result.for_next_round,
         aggregator_state=result.state,
         step_state=stepped.state,
         sent=sent,
@@ -118,7 +118,7 @@ def _aggregator_input(
         round=plan.round,
         tasks=plan.tasks,
         state=state.aggregator_state,
-        measure=measure,
+        needs_distances=measure,
     )
 
 

@@ -120,7 +120,7 @@ class FreshUpdates(Updates):
 
     def __init__(self, method: Method, cohort: Cohort, plans: Plans) -> None:
         mask_key = plans[cohort.round].common_mask_key
-        collector = method.aggregator.open(cohort.devices, mask_key)
+        collector = method.aggregator.new_collector(cohort.devices, mask_key)
         super().__init__(method, cohort, plans, collector)
 
     def store(self, state: ServerState) -> ServerState:
@@ -185,7 +185,7 @@ class CachedUpdates(Updates):
         payloads = [
             Payload(update.values, value_bytes=b"", indices=update.indices) for update in updates
         ]
-        collector = self._method.aggregator.open(devices, mask_key=b"")
+        collector = self._method.aggregator.new_collector(devices, mask_key=b"")
         collector.add(devices, payloads)
         return collector.take(devices), state
 

@@ -208,7 +208,9 @@ class Session:
         Raises:
             RoundError: The devices would refuse the plan's extras.
         """
-        plan_extras = Extras.of(self._job.plan_extras(self.state) if extras is None else extras)
+        plan_extras = Extras.from_values(
+            self._job.plan_extras(self.state) if extras is None else extras
+        )
         try:
             plan_extras.check(self.method.local.extra_fields)
         except MessageError as error:

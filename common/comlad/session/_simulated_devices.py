@@ -127,7 +127,7 @@ class SimulatedDevices:
                     device, plan.round, plan.model, plan.buffers
                 )
         self.declined.difference_update(group.devices)
-        self.declined.update(local.declined(group.devices))
+        self.declined.update(local.declining_devices(group.devices))
 
         if self.committed is not None:
             payloads = self.committed(group.devices, payloads, before, after)

@@ -13,7 +13,7 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.compression import Buffer
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import StateVectors, Vector
-from comlad.method import COUNTERS
+from comlad.method import COUNTER_NAMES
 from comlad.problems import Arrays, Objective
 from comlad.rounds import StateRequest
 from comlad.runs import ByteCount, Direction, MessagePart
@@ -168,7 +168,7 @@ def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float6
     """Decode a state; raises MessageError unless its vectors are finite and fit the model."""
     arrays = _decode(data)
     for name, array in arrays.items():
-        size = 1 if name in COUNTERS else width
+        size = 1 if name in COUNTER_NAMES else width
         if array.dtype != dtype or array.shape != (size,):
             message = f"the state vector {name!r} must have {size} {np.dtype(dtype)} values"
             raise MessageError(message, key="arrays", code="wrong-size")

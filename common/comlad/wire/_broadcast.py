@@ -220,7 +220,9 @@ def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
         fields = as_field(pb.ModelUpdate.VALUES_FIELD_NUMBER, [update.values])
         if update.indices:
             fields += as_field(pb.ModelUpdate.INDICES_FIELD_NUMBER, [update.indices])
-        rest = pb.ModelUpdate(count=update.kept, mask_key=update.mask_key).SerializeToString()
+        rest = pb.ModelUpdate(
+            count=update.value_count, mask_key=update.mask_key
+        ).SerializeToString()
         pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, [*fields, rest])
         payload += update.payload_bytes
 

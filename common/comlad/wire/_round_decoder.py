@@ -364,7 +364,7 @@ class ModelCopy:
             with suppress(Exception):
                 initial = objective.initial(keyed_generator(welcome.initial_key))
                 self._model = initial.astype(objective.dtype, copy=False)
-        self.id = 0 if self._model is None else SentModel.first(self._model).id  # for Ready
+        self.id = 0 if self._model is None else SentModel.initial(self._model).id  # for Ready
 
     def keep(self, model: _Model, message: pb.Round) -> None:
         """Replace the copy with the model of a valid Round."""

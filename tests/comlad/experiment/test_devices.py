@@ -184,8 +184,8 @@ class TestSampling:
 
     @pytest.mark.parametrize(("batch", "share"), [(None, 1.0), (1, 0.25), (3, 0.65), (20, 1.0)])
     def test_draws_at_most_all_samples_of_a_subset(self, batch: int | None, share: float) -> None:
-        assert Sampling(batch).share(self.objective(2, 2, 4, 6, 6)) == share
+        assert Sampling(batch).batch_fraction(self.objective(2, 2, 4, 6, 6)) == share
 
     def test_refuses_a_batch_of_an_empty_subset(self) -> None:
         with raises("conflict", "batch_size"):
-            Sampling(3).share(self.objective(8, 0, 4, 4, 4))
+            Sampling(3).batch_fraction(self.objective(8, 0, 4, 4, 4))

@@ -179,9 +179,9 @@ def test_the_server_does_not_send_an_undeclared_field(monkeypatch: pytest.Monkey
 
 
 def test_equal_values_have_equal_bytes_after_a_round_trip() -> None:
-    extras = Extras.of({"b": {2: (1, 2), 10: None}, "a": 0.1})
+    extras = Extras.from_values({"b": {2: (1, 2), 10: None}, "a": 0.1})
 
-    assert Extras.of(extras.to_json()) == extras
+    assert Extras.from_values(extras.to_json()) == extras
 
 
 def decode(data: bytes, declared: dict[str, Any]) -> Assignment:
@@ -198,7 +198,7 @@ def decode(data: bytes, declared: dict[str, Any]) -> Assignment:
 def test_a_device_accepts_the_largest_extras() -> None:
     text = "x" * (MAX_EXTRAS_BYTES - len('{"text":""}'))
 
-    assignment = decode(Extras.of({"text": text}).data, {"text": lambda _: True})
+    assignment = decode(Extras.from_values({"text": text}).data, {"text": lambda _: True})
 
     assert assignment.extras.get("text") == text
 

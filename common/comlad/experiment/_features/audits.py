@@ -82,7 +82,7 @@ class Audits(Feature):
         """Warn if the device states that audits need are larger than all updates together."""
         rounds = self.experiment.rounds
         participants = self.experiment.devices.participants
-        vectors = method.state.vectors - len(self.experiment.estimator.replicated)
+        vectors = method.state.vector_count - len(self.experiment.estimator.replicated)
         state_bytes = vectors * method.width * method.dtype.itemsize
         audits = self.settings.expected_count(rounds, participants)
         audit_bytes = audits * state_bytes

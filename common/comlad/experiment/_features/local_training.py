@@ -23,7 +23,7 @@ class LocalSteps(Feature):
     def resolved(self) -> dict[str, Any]:
         local = self.experiment.local
         step = self.experiment.step
-        local.load()
+        local.import_optimizer()
         if sends_model_changes(self.experiment) or local.learning_rate:
             return {}
         if not isinstance(step, Sgd):
