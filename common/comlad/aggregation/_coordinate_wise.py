@@ -268,8 +268,8 @@ def _sparse_trimmed_mean(
     groups = groups[is_kept]
     magnitudes = magnitudes[is_kept]
 
-    # Sum each group with `bincount`. `np.add.reduceat` would sum in a different order, which changes
-    # the rounding.
+    # Sum each group with `bincount`. `np.add.reduceat` would sum in a different order, which
+    # changes the rounding.
     is_first = np.ones(len(groups), bool)
     is_first[1:] = groups[1:] != groups[:-1]
     group_numbers = is_first.cumsum() - 1

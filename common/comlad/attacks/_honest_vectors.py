@@ -1,7 +1,7 @@
 """The vectors of all honest devices, for omniscient attacks.
 
 An *omniscient* attacker knows these vectors before it sends its own. M is the mean of the vectors.
-*Width* is their length: the number Q of model parameters, or 2Q with complex-valued gradient coding.
+*Width* is their length: the number Q of parameters, or 2Q with complex-valued gradient coding.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence

@@ -16,7 +16,7 @@ from typing import Any
 
 from comlad.errors import MessageError
 
-# The extras are part of every `Round` message and of every line of rounds.jsonl, so they must stay small.
+# The extras are in every `Round` message and every line of rounds.jsonl, so they must stay small.
 MAX_EXTRAS_BYTES = 2**14
 # The limit on nested objects and arrays. It keeps recursive code safe from a hostile server.
 _MAX_DEPTH = 16
