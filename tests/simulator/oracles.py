@@ -387,7 +387,7 @@ def _broken_invariant(coordinator: Coordinator) -> str | None:
         return None
 
     drawn = cohort.devices if cohort.participants is None else cohort.participants
-    states = [device for status in _STATUSES for device in cohort.having(status)]
+    states = [device for status in _STATUSES for device in cohort.with_status(status)]
     if len(states) != len(set(states)) or not set(states).issuperset(drawn):
         return f"not every device has exactly one state: {sorted(states)}"
     if unexpected := coordinator.awaited - cohort.expected:

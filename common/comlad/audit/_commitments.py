@@ -85,7 +85,7 @@ class RawReplies:
     @property
     def sent(self) -> dict[int, SentReply]:
         """The replies of all devices that are neither excluded nor suspended."""
-        ignored = self.cohort.excluded | self.cohort.having(ReplyStatus.SUSPENDED)
+        ignored = self.cohort.excluded | self.cohort.with_status(ReplyStatus.SUSPENDED)
         return {device: reply for device, reply in self._sent.items() if device not in ignored}
 
     def add(self, device: int, values: Buffer, indices: bytes) -> bytes:

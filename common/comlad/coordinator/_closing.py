@@ -198,7 +198,7 @@ class RoundWait:
             return True
         if self._devices.grace_factor is None:
             return False
-        awaits_this_round = not cohort.having(ReplyStatus.BUSY).isdisjoint(cohort.sent)
+        awaits_this_round = not cohort.with_status(ReplyStatus.BUSY).isdisjoint(cohort.sent)
         return now >= self._grace_end or not awaits_this_round
 
     def _note_delay(self, now: float) -> None:
@@ -338,7 +338,7 @@ class RoundWait:
         """The median reply time of the devices that have replied or are awaited; maybe infinite."""
         cohort = self._cohort
         times = []
-        for device in cohort.accepted | cohort.having(ReplyStatus.REJECTED):
+        for device in cohort.accepted | cohort.with_status(ReplyStatus.REJECTED):
             exchange = self._exchanges.latest(device)
             if exchange is not None and exchange.seconds < math.inf:
                 times.append(exchange.seconds)

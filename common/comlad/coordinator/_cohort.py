@@ -91,7 +91,7 @@ class Cohort:
                 return status
         return ReplyStatus.IDLE
 
-    def having(self, status: ReplyStatus) -> Set[int]:
+    def with_status(self, status: ReplyStatus) -> Set[int]:
         """The devices in a state other than IDLE."""
         return self._by_status[status]
 

@@ -394,7 +394,7 @@ class Coordinator:
         devices = process
         if cohort.participants is not None:
             devices = tuple(device for device in process if cohort.is_drawn(device))
-        suspended = cohort.having(ReplyStatus.SUSPENDED)
+        suspended = cohort.with_status(ReplyStatus.SUSPENDED)
         is_suspended = all(device in suspended for device in devices)
         return () if is_suspended or cohort.any_replied(process) else devices
 
@@ -574,7 +574,7 @@ def _note_in_cohort(  # noqa: PLR0911  # one case for each event
             return devices
         case events.Declined(devices):
             cohort.decline(devices)
-            return cohort.having(ReplyStatus.DECLINED) & set(devices)
+            return cohort.with_status(ReplyStatus.DECLINED) & set(devices)
         case events.Rejected(device, reason, code):
             cohort.reject(device, reason, code)
             return [device]

@@ -235,7 +235,7 @@ class Devices(Validated):
         """True if a round with too few replies closes without changing the model."""
         return self.too_few == "skip" or (self.too_few == "repeat" and self.per_round is not None)
 
-    def probability_of_more(self, byzantine: int) -> float:
+    def probability_of_more_attackers(self, byzantine: int) -> float:
         """The probability that a round draws more than this number of the f attackers."""
         count = self.count
         f = self.tolerated
@@ -251,7 +251,7 @@ class Devices(Validated):
         text = f"{self.per_round} of {self.count} participate in each round"
         if self.tolerated:
             expected = self.tolerated_per_round
-            probability = self.probability_of_more(expected)
+            probability = self.probability_of_more_attackers(expected)
             rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
             text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
         return text

@@ -94,7 +94,7 @@ class TallyPolicy:
 
     def is_declined(self, cohort: Cohort) -> bool:
         """Return True if waiting is futile: all missing devices have declined, or more than f."""
-        declined = len(cohort.having(ReplyStatus.DECLINED))
+        declined = len(cohort.with_status(ReplyStatus.DECLINED))
         if not declined or self.devices.too_few == "stop":
             return False
         return declined == len(cohort.missing) or declined > self.devices.tolerated
@@ -105,7 +105,7 @@ class TallyPolicy:
         Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
         forever, or stop the run at this round after every resume.
         """
-        declined = len(cohort.having(ReplyStatus.DECLINED))
+        declined = len(cohort.with_status(ReplyStatus.DECLINED))
         if not declined or self.devices.too_few == "stop":
             return False
         return len(cohort.missing) - declined <= self.devices.tolerated
@@ -204,7 +204,7 @@ class TallyPolicy:
 
     def _with_cause(self, too_few: TooFew, cohort: Cohort) -> TooFew:
         """Add the first rejection, and diagnose divergence if honest replies are not finite."""
-        invalid = cohort.having(ReplyStatus.REJECTED)
+        invalid = cohort.with_status(ReplyStatus.REJECTED)
         if not invalid:
             return too_few
 

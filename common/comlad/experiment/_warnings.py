@@ -66,7 +66,7 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
     aggregator = experiment.aggregator
     f = devices.tolerated_per_round
 
-    probability = devices.probability_of_more(f)
+    probability = devices.probability_of_more_attackers(f)
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
         yield (
             f"[devices] per_round = {devices.per_round}: with {devices.tolerated} Byzantine "

@@ -137,4 +137,6 @@ class RecordedArrivals(ArrivalSource):
         arrived = recorded.accepted(coordinator.devices.count).union(recorded.arrived)
         groups = [group for group in coordinator.owed if not arrived.isdisjoint(group)]
         coordinator.handle(events.Replied(groups))
-        coordinator.handle(events.Dismissed(cohort.having(ReplyStatus.BUSY) - recorded.pending))
+        coordinator.handle(
+            events.Dismissed(cohort.with_status(ReplyStatus.BUSY) - recorded.pending)
+        )

@@ -85,7 +85,11 @@ def test_f_per_round_is_exceeded_in_fewer_than_one_in_a_million_rounds(
     devices = Devices(1000, tolerate=f, per_round=per_round)
     expected = devices.tolerated_per_round
 
-    assert devices.probability_of_more(expected) < 1e-6 <= devices.probability_of_more(expected - 1)
+    assert (
+        devices.probability_of_more_attackers(expected)
+        < 1e-6
+        <= devices.probability_of_more_attackers(expected - 1)
+    )
 
 
 @pytest.mark.parametrize(
