@@ -17,13 +17,13 @@ _Patch = AbstractContextManager[object]
 
 
 def _absence_lowers_f() -> _Patch:
-    original = TallyPolicy._f
+    original = TallyPolicy._remaining_f
 
     def lowered(policy: TallyPolicy, counts: Any) -> int:
         largest_minority = max(counts.counted - 1, 0) // 2
         return min(original(policy, counts), largest_minority)
 
-    return patch.object(TallyPolicy, "_f", lowered)
+    return patch.object(TallyPolicy, "_remaining_f", lowered)
 
 
 def _result_of_older_model() -> _Patch:
@@ -78,7 +78,7 @@ def _unreported_delay() -> _Patch:
 
 def _endless_final_wait() -> _Patch:
     """The server waits for a confirmation until [devices] final_wait_s, even without progress."""
-    return patch.object(FinalWait, "_expiries", lambda self: dict.fromkeys(self.missing, 1e9))
+    return patch.object(FinalWait, "_timeouts", lambda self: dict.fromkeys(self.missing, 1e9))
 
 
 def _slow_site_dropped() -> _Patch:

@@ -1,6 +1,7 @@
-"""The coordinator decides who counts in a round, and when the round closes. It does no I/O.
+"""The coordinator decides whose updates count in a round, and when the round closes.
 
-A driver passes events and the current time to it, and performs the actions that come back:
+It does no I/O. Its caller, the *driver*, is the gRPC server or the in-process engine. The driver
+passes in events and the current time, and performs the actions that the coordinator returns:
 
     while MayOpen() not in coordinator.handle(Tick(), now):
         ...                     # pass on events until coordinator.next_wakeup()
@@ -12,8 +13,9 @@ A driver passes events and the current time to it, and performs the actions that
 
 After the last round, a server sends `Published`, and waits in the same way for `MayFinish`.
 
-The gRPC server and the in-process engine are such drivers. Everybody else may read the `Cohort` and
-the `Roster`, and changes them only by sending an event.
+Other code may read the `Cohort` (the devices of one round) and the `Roster` (the facts that outlast
+a round), but can change them only by sending an event. Throughout this package, f is the number of
+Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
 
 Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
 weights), `_closing.py` (deadlines), `_stragglers.py`, `_start.py` and `_final.py`. They keep the

@@ -3,13 +3,14 @@
 A round that has enough updates closes at the first of these moments:
 
 - every awaited device has replied;
-- the grace period ends, if there is one;
-- the waiting budget is used up, if there is one;
+- the grace period ends, if there is one (see `GracePeriod`);
+- the waiting budget is used up, if there is one (see `DelayAccount`);
 - the deadline passes.
 
-A round that has too few updates at its deadline is extended, skipped or ends the run, as [devices]
-too_few says. It is never skipped earlier, because devices that send invalid replies could otherwise
-use up all rounds. Only scripts that decline a round can have it skipped at once.
+If a round has too few updates at its deadline, [devices] too_few decides whether to extend the
+round, skip it, or end the run. A round is not skipped before its deadline, because attackers could
+otherwise use up all rounds with invalid replies. The exception is a round that the devices'
+training scripts have declined.
 """
 
 import math
@@ -35,8 +36,8 @@ from comlad.errors import RoundError, join_names
 
 # The interval between notices about a long round.
 _NOTICE_S = 30.0
-# After the deadline, a reply may shorten the time that the others have. Checking that takes time
-# in proportion to N, so it is done at most this often.
+# After the deadline, a reply may lower the median reply time and thus the remaining timeouts.
+# Recomputing them visits every device, so it is done at most this often.
 _RECHECK_S = 1.0
 
 
@@ -59,7 +60,7 @@ class RoundWait:
         self._cohort = cohort
         self._exchanges = exchanges
         self._policy = policy
-        self._devices = policy.devices
+        self._settings = policy.devices
         self._stragglers = stragglers
         self.opened_at = now
         self.wakeup = now
@@ -67,13 +68,14 @@ class RoundWait:
         self.awaited = exchanges.connected.keys() & cohort.expected
         self.awaited.difference_update(stragglers.excuses.excused(self.awaited, now))
         for exchange in exchanges.owed.values():
-            if exchange.is_overdue:
+            if exchange.has_timed_out:
                 self.awaited.difference_update(exchange.process)
         self._disconnected: set[int] = set()  # awaited devices that left during this round
 
-        self._period_s = self._devices.deadline_s or SHORTEST_DEADLINE_S
+        # The time from the start of the round, or from its latest extension, to the deadline.
+        self._period_s = self._settings.deadline_s or SHORTEST_DEADLINE_S
         self._deadline = now + self._period_s
-        self._repeats_left = self._devices.repeats
+        self._repeats_left = self._settings.repeats
         self._next_notice = now + _NOTICE_S
         # The deadline runs from the first review, because until then the driver may be too busy
         # with the previous round to read replies.
@@ -84,18 +86,22 @@ class RoundWait:
         self._budget_end = math.inf
 
     @property
-    def slowest(self) -> int:
+    def max_stragglers(self) -> int:
         """The number of devices that may be attackers or stragglers: f, but at least one."""
-        return max(self._devices.tolerated_per_round, 1)
+        return max(self._settings.tolerated_per_round, 1)
 
     @property
     def fixed_end(self) -> float:
-        """The time from which a round with enough updates closes, regardless of progress."""
-        deadline = math.inf if self._devices.deadline_s is None else self._deadline
+        """The time at which a round with enough updates closes even if devices make progress."""
+        deadline = math.inf if self._settings.deadline_s is None else self._deadline
         return min(self._grace_end, self._budget_end, deadline)
 
     def review(self, samples: Mapping[int, int], now: float) -> list[Action]:
-        """Decide whether the round closes now, and set `wakeup`."""
+        """Decide whether the round closes now, and set `wakeup`.
+
+        Args:
+            samples: The sample count of each device; empty if updates are unweighted.
+        """
         self._give_up_disconnected(now)
         too_few = self._policy.shortfall(self._cohort, samples)
         if too_few is None:
@@ -104,7 +110,8 @@ class RoundWait:
 
         # The deadline is suspended while the round needs replies and nobody is connected.
         was_paused = self._is_paused
-        self._is_paused = not may_close and too_few is not None and not self._exchanges.connected
+        needs_replies = too_few is not None and not may_close
+        self._is_paused = needs_replies and not self._exchanges.connected
         if may_close:
             return [MayClose()]
         if self._is_paused:
@@ -114,16 +121,17 @@ class RoundWait:
             self._deadline = now + self._period_s
 
         actions: list[Action] = []
-        end = self._end(too_few, now)
-        if now >= end:
-            actions = self._pass_deadline(too_few, now)
-            end = self._deadline
+        deadline = self._effective_deadline(too_few, now)
+        if now >= deadline:
+            actions = self._handle_deadline(too_few, now)
+            deadline = self._deadline  # the round may have been extended
         elif now >= self._next_notice:
             missing = sorted(self._cohort.missing)
             actions = [StillWaiting(self._cohort.round, missing, now - self.opened_at)]
             self._next_notice = now + _NOTICE_S
 
-        timers = [end, self._next_notice, self._grace_end, self._budget_end, *self._return_times()]
+        timers = [deadline, self._next_notice, self._grace_end, self._budget_end]
+        timers += self._reconnect_deadlines()
         self.wakeup = min((time for time in timers if time > now), default=math.inf)
         return actions
 
@@ -131,12 +139,13 @@ class RoundWait:
     def is_paused(self) -> bool:
         return self._is_paused
 
-    def changed(self, now: float) -> None:
-        """Bring `wakeup` forward after an event, if it may close the round or end a pause."""
-        few_are_awaited = len(self.awaited) <= self.slowest and self._delayed_since is None
-        has_grace = self._devices.grace_factor is not None
-        may_close = not self.awaited or few_are_awaited or has_grace or now >= self._budget_end
-        if may_close or self._is_paused:
+    def reschedule(self, now: float) -> None:
+        """Bring `wakeup` forward if the latest event may have closed the round or ended a pause."""
+        only_stragglers_remain = len(self.awaited) <= self.max_stragglers
+        delay_may_begin = only_stragglers_remain and self._delayed_since is None
+        has_grace = self._settings.grace_factor is not None
+        may_close = not self.awaited or has_grace or now >= self._budget_end
+        if may_close or delay_may_begin or self._is_paused:
             self.wakeup = now
         elif now >= self._deadline:
             self.wakeup = min(self.wakeup, now + _RECHECK_S)
@@ -145,14 +154,14 @@ class RoundWait:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
         self.awaited.difference_update(devices)
 
-    def joined_late(self, process: Process, now: float) -> None:
+    def await_ready_process(self, process: Process, now: float) -> None:
         """Await a process that has become ready during the round."""
-        if self._devices.deadline_s is not None:
+        if self._settings.deadline_s is not None:
             return  # a fixed deadline would count against a process that had only part of the time
         exchange = self._exchanges.owed.get(process)
         if exchange is None:  # it has already replied, so it was not sent the round again
             return
-        if not exchange.is_overdue and not self._stragglers.excuses.is_excused(process, now):
+        if not exchange.has_timed_out and not self._stragglers.excuses.is_excused(process, now):
             self.awaited.update(device for device in process if device in self._cohort.expected)
 
     def left(self, process: Process, now: float) -> None:
@@ -163,16 +172,19 @@ class RoundWait:
             self.awaited |= self._disconnected & self._cohort.expected
         self.wakeup = now
 
-    def measure(self, transfers: Mapping[Process, Transfer], now: float) -> None:
-        """Credit the progress of the exchanges that the round still expects a reply from."""
-        exchanges = [each for each in self._exchanges.of(self._cohort.expected) if each.is_owed]
-        # Until half have replied, the server's own link may be the bottleneck.
-        sharing = len(exchanges) if self._median_s() == math.inf else 1
-        for exchange in exchanges:
-            if (transfer := transfers.get(exchange.process)) is not None:
-                exchange.progress.measure(transfer, now, sharing)
+    def credit_transfers(self, transfers: Mapping[Process, Transfer], now: float) -> None:
+        """Postpone the progress timeouts of the processes whose replies are still expected."""
+        exchanges = self._exchanges.latest_for(self._cohort.expected)
+        unanswered = [exchange for exchange in exchanges if exchange.is_owed]
+        # Until half of the devices have replied, the server's own link may be the bottleneck.
+        half_have_replied = self._median_reply_s() < math.inf
+        sharing_count = 1 if half_have_replied else len(unanswered)
+        for exchange in unanswered:
+            transfer = transfers.get(exchange.process)
+            if transfer is not None:
+                exchange.progress.credit_transfer(transfer, now, sharing_count)
 
-    def finish(self, now: float) -> Delayed | None:
+    def charge_delay(self, now: float) -> Delayed | None:
         """Charge the round's delay to the devices that caused it."""
         if self._delayed_since is None:
             return None
@@ -191,19 +203,21 @@ class RoundWait:
         return self.opened_at + self._stragglers.grace.seconds
 
     def _may_close(self, too_few: TooFew | None, now: float) -> bool:
+        """Return True if the round may close without waiting for its deadline."""
         cohort = self._cohort
         if too_few is not None:
             return not self.awaited and self._policy.is_declined(cohort)
         if not self.awaited or now >= self._budget_end:
             return True
-        if self._devices.grace_factor is None:
+        if self._settings.grace_factor is None:
             return False
-        awaits_this_round = not cohort.with_status(ReplyStatus.BUSY).isdisjoint(cohort.sent)
-        return now >= self._grace_end or not awaits_this_round
+        # The grace period does not wait for devices that are busy with an earlier round.
+        all_recipients_replied = cohort.with_status(ReplyStatus.BUSY).isdisjoint(cohort.sent)
+        return now >= self._grace_end or all_recipients_replied
 
     def _note_delay(self, now: float) -> None:
         """Start counting the delay once only the slowest devices are awaited."""
-        if self._delayed_since is not None or len(self.awaited) > self.slowest:
+        if self._delayed_since is not None or len(self.awaited) > self.max_stragglers:
             return
         delays = self._stragglers.delays
         delays.add_others(now - self.opened_at)
@@ -211,34 +225,36 @@ class RoundWait:
         self._delaying = sorted(self.awaited)
         self._budget_end = now + delays.budget_s
 
-    def _end(self, too_few: TooFew | None, now: float) -> float:
+    def _effective_deadline(self, too_few: TooFew | None, now: float) -> float:
         """The deadline, postponed for as long as the round must wait for a particular device."""
         cohort = self._cohort
-        if too_few is not None and not cohort.missing and not self._devices.skips_rounds:
-            return now  # a rejected device has no second chance
+        if too_few is not None and not cohort.missing and not self._settings.skips_rounds:
+            return now  # waiting is futile, because rejected devices cannot reply again
         if now < self._deadline:
             return self._deadline
 
         needed = self.awaited if too_few is None else cohort.expected
         if self._has_no_limit(needed):
             return math.inf
-        if self._devices.deadline_s is not None:
+        if self._settings.deadline_s is not None:
             return self._deadline
-        median_s = self._median_s()
-        expiries = [exchange.expires_at(median_s) for exchange in self._exchanges.of(needed)]
-        return max([self._deadline, *expiries])
+        median_reply_s = self._median_reply_s()
+        exchanges = self._exchanges.latest_for(needed)
+        timeouts = [exchange.times_out_at(median_reply_s) for exchange in exchanges]
+        return max([self._deadline, *timeouts])
 
     def _has_no_limit(self, needed: Collection[int]) -> bool:
-        """Return True if a needed device is at work that the settings wait for without limit."""
-        devices = self._devices
-        unlimited: Iterable[int] = devices.always_await
-        if devices.awaits_everybody:
-            unlimited = needed
-        connected = self._exchanges.connected
-        owed = self._exchanges.owed
-        return any(device in needed and connected.get(device) in owed for device in unlimited)
+        """Return True if a needed device is exempt from deadlines and is working on its reply."""
+        exempt: Iterable[int] = self._settings.always_await
+        if self._settings.awaits_everybody:
+            exempt = needed
+        for device in exempt:
+            process = self._exchanges.connected.get(device)
+            if device in needed and process in self._exchanges.owed:
+                return True
+        return False
 
-    def _pass_deadline(self, too_few: TooFew | None, now: float) -> list[Action]:
+    def _handle_deadline(self, too_few: TooFew | None, now: float) -> list[Action]:
         """Close, extend or fail a round whose time is up."""
         cohort = self._cohort
         missing = sorted(cohort.missing)
@@ -250,10 +266,11 @@ class RoundWait:
             return [*actions, MayClose()]
 
         reason = f"round {cohort.round}: {too_few.reason}"
-        ends_in_skip = self._devices.skips_rounds or self._policy.may_be_held_up(cohort)
+        ends_in_skip = self._settings.skips_rounds or self._policy.may_be_held_up(cohort)
         if self._is_anyone_active(now) and not ends_in_skip:
-            self._repeats_left = self._devices.repeats  # only deadlines without progress count
-        if self._devices.too_few == "stop" or not self._repeats_left or not missing:
+            self._repeats_left = self._settings.repeats  # only deadlines without progress count
+        may_extend = self._settings.too_few != "stop" and self._repeats_left > 0
+        if not may_extend or not missing:
             if missing:
                 reason += (
                     f"; resume the run once the missing devices ({join_names(missing)}) are back"
@@ -267,41 +284,51 @@ class RoundWait:
     def _is_skipped(self, now: float) -> bool:
         """Return True if a round with too few updates closes at its deadline without a step.
 
-        A sampled round is first extended for devices that are still at work. Otherwise a silent
-        attacker could use up every round that also draws a slow honest device.
+        With [devices] per_round, a round is first extended for devices that are still working.
+        Otherwise a silent attacker could waste every round that also draws a slow honest device.
         """
-        devices = self._devices
+        settings = self._settings
         if self._policy.is_declined(self._cohort):
             return True
-        if not devices.skips_rounds:
+        if not settings.skips_rounds:
             return self._policy.may_be_held_up(self._cohort) and not self._repeats_left
 
-        is_patient = devices.too_few == "repeat" and devices.deadline_s is None
-        return not (is_patient and self._repeats_left and self._is_anyone_active(now))
+        allows_extension = settings.too_few == "repeat" and settings.deadline_s is None
+        is_extended = allows_extension and self._repeats_left > 0 and self._is_anyone_active(now)
+        return not is_extended
 
     def _mark_late(self, now: float) -> list[Process]:
-        """Excuse the awaited devices in later rounds, and return the processes that still owe."""
+        """Note that the awaited devices missed the deadline, so later rounds need not await them.
+
+        Returns:
+            The awaited processes that still owe a reply.
+        """
         self._stragglers.excuses.deadline_missed(self.awaited, now)
-        overdue = [each for each in self._exchanges.of(sorted(self.awaited)) if each.is_owed]
-        if self._devices.deadline_s is None and not self._devices.awaits_everybody:
+        exchanges = self._exchanges.latest_for(sorted(self.awaited))
+        overdue = [exchange for exchange in exchanges if exchange.is_owed]
+        uses_progress_timeouts = (
+            self._settings.deadline_s is None and not self._settings.awaits_everybody
+        )
+        if uses_progress_timeouts:
             for exchange in overdue:
-                exchange.is_overdue = True
+                exchange.has_timed_out = True
         return [exchange.process for exchange in overdue]
 
     def _extend(self, now: float) -> None:
-        """Give the missing devices another deadline. After a fixed one, enough replies suffice."""
+        """Give the missing devices another deadline."""
         self._repeats_left -= 1
-        self._period_s = self._devices.deadline_s or SILENCE_S
+        self._period_s = self._settings.deadline_s or SILENCE_S
         self._deadline = now + self._period_s
         self._next_notice = now + _NOTICE_S
-        for exchange in self._exchanges.of(self.awaited):
-            exchange.is_overdue = False
-        if self._devices.deadline_s is not None:
+        for exchange in self._exchanges.latest_for(self.awaited):
+            exchange.has_timed_out = False
+        if self._settings.deadline_s is not None:
+            # The configured deadline has passed, so close as soon as there are enough replies.
             self.awaited = set()
 
     def _is_anyone_active(self, now: float) -> bool:
         """Return True if a missing device has recently transferred data, or is computing."""
-        for exchange in self._exchanges.of(self._cohort.expected):
+        for exchange in self._exchanges.latest_for(self._cohort.expected):
             transferred_at = exchange.progress.transferred_at
             working_at = exchange.progress.working_at
             if transferred_at is not None and transferred_at > now - self._period_s:
@@ -312,30 +339,35 @@ class RoundWait:
 
     @property
     def _is_outage(self) -> bool:
-        """True if more devices have disconnected than attackers alone could account for."""
-        return self._devices.quorum is None and len(self._disconnected) > self.slowest
+        """True if more devices have disconnected than attackers alone could account for.
+
+        This is never true with [devices] quorum, which states how many devices a round needs.
+        """
+        return self._settings.quorum is None and len(self._disconnected) > self.max_stragglers
 
     def _give_up_disconnected(self, now: float) -> None:
         if self._is_outage:
             return  # the round waits for all of them until its deadline
         for device in self._disconnected & self.awaited:
-            if self._return_time(device) <= now:
+            if self._reconnect_deadline(device) <= now:
                 self.awaited.remove(device)
 
-    def _return_times(self) -> list[float]:
+    def _reconnect_deadlines(self) -> list[float]:
         if self._is_outage:
             return []
-        return [self._return_time(device) for device in self._disconnected & self.awaited]
+        return [self._reconnect_deadline(device) for device in self._disconnected & self.awaited]
 
-    def _return_time(self, device: int) -> float:
-        """The time until which the round awaits a device that has disconnected."""
+    def _reconnect_deadline(self, device: int) -> float:
+        """Return the time until which the round awaits a device that has disconnected."""
         exchange = self._exchanges.latest(device)
         if exchange is None or not exchange.is_owed:
-            return -math.inf
-        return math.inf if exchange.awaited_until is None else exchange.awaited_until
+            return -math.inf  # it has no work to continue, so stop waiting at once
+        if exchange.reconnect_deadline is None:
+            return math.inf  # it has already reconnected
+        return exchange.reconnect_deadline
 
-    def _median_s(self) -> float:
-        """The median reply time of the devices that have replied or are awaited; maybe infinite."""
+    def _median_reply_s(self) -> float:
+        """Return the median reply time. Awaited devices count as infinitely slow."""
         cohort = self._cohort
         times = []
         for device in cohort.accepted | cohort.with_status(ReplyStatus.REJECTED):
@@ -343,5 +375,8 @@ class RoundWait:
             if exchange is not None and exchange.seconds < math.inf:
                 times.append(exchange.seconds)
 
-        middle = (len(times) + len(self.awaited) - 1) // 2
-        return sorted(times)[middle] if 0 <= middle < len(times) else math.inf
+        device_count = len(times) + len(self.awaited)
+        median_index = (device_count - 1) // 2
+        if 0 <= median_index < len(times):
+            return sorted(times)[median_index]
+        return math.inf

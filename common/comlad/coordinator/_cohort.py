@@ -21,12 +21,14 @@ class ReplyStatus(Enum):
     DECLINED = auto()  # it has announced that it sends no update
     ACCEPTED = auto()  # its update is valid
     REJECTED = auto()  # its update is invalid
-    SUSPENDED = auto()  # it owes an audit its state
+    SUSPENDED = auto()  # it has not sent the state that an audit requested
     EXCLUDED = auto()  # it is banned, or its certificate is revoked
 
     __hash__ = object.__hash__  # Enum's own hash is several times slower
 
 
+# The states that have a set of devices. A device in none of these sets is IDLE.
+_STATUSES = tuple(status for status in ReplyStatus if status is not ReplyStatus.IDLE)
 # The states in which an update of the device would still be validated.
 _EXPECTED = (ReplyStatus.UNSENT, ReplyStatus.BUSY, ReplyStatus.SILENT, ReplyStatus.DECLINED)
 
@@ -45,11 +47,11 @@ class Cohort:
     """A read-only view of the devices of one round. It stays valid after the round has closed.
 
     Attributes:
-        round: t.
+        round: The index of the round, from 0.
         participants: The ascending ids of the devices that were drawn; None means all devices.
         devices: The ascending ids of all devices that may reply: the participants, and the
             devices that were busy with an earlier round when this one opened.
-        distrusted: The devices whose latest reply, in an earlier round, was rejected.
+        previously_rejected: The devices whose latest reply, in an earlier round, was rejected.
     """
 
     def __init__(
@@ -65,18 +67,18 @@ class Cohort:
         self.devices: Sequence[int] = range(count)
         if participants is not None:
             self.devices = tuple(sorted([*participants, *earlier_rounds]))
-        self.distrusted = cache.rejected
+        self.previously_rejected = cache.rejected
 
         self._by_status: dict[ReplyStatus, set[int]] = {status: set() for status in _STATUSES}
         self._by_status[ReplyStatus.UNSENT].update(self.devices)
         self._by_status[ReplyStatus.UNSENT].difference_update(earlier_rounds)
         self._by_status[ReplyStatus.BUSY].update(earlier_rounds)
-        self._expected = set(self.devices)  # an index of the states in _EXPECTED
+        self._expected = set(self.devices)  # the union of the states in _EXPECTED, kept for speed
 
         self._earlier_rounds = dict(earlier_rounds)
         self._cached = dict(cache.rounds)
         self._rejected: dict[int, str] = {}
-        self._not_finite = 0
+        self._not_finite_count = 0
         self._sent: set[int] = set()
         self._arrived: set[int] = set()
         self._too_late: dict[int, int] = {}
@@ -92,7 +94,7 @@ class Cohort:
         return ReplyStatus.IDLE
 
     def with_status(self, status: ReplyStatus) -> Set[int]:
-        """The devices in a state other than IDLE."""
+        """Return the devices in this state, which must not be IDLE."""
         return self._by_status[status]
 
     @property
@@ -119,13 +121,13 @@ class Cohort:
 
     @property
     def rejected(self) -> Mapping[int, str]:
-        """The reason for each of `devices` that is rejected or excluded, in order of arrival."""
+        """Why devices of this round were rejected or excluded, by id, in order of occurrence."""
         return self._rejected
 
     @property
-    def not_finite(self) -> int:
+    def not_finite_count(self) -> int:
         """The number of updates that were rejected for NaN or infinity."""
-        return self._not_finite
+        return self._not_finite_count
 
     @property
     def earlier_rounds(self) -> Mapping[int, int]:
@@ -159,12 +161,12 @@ class Cohort:
 
     @property
     def steps(self) -> Mapping[int, int]:
-        """The claimed number of local steps of each device that took fewer than K."""
+        """The claimed number of local steps of each device that took fewer than [local] steps."""
         return self._steps
 
     @property
     def pending(self) -> Mapping[int, int]:
-        """After the close, the round of each reply that may still count in a later round."""
+        """The round of each outstanding reply that may count later; empty until the close."""
         return self._pending
 
     @property
@@ -177,11 +179,12 @@ class Cohort:
     @property
     def faulty(self) -> Set[int]:
         """The devices that are excluded, or whose latest reply was rejected."""
-        return self.excluded | self._rejected.keys() | self.distrusted.difference(self.accepted)
+        still_rejected = self.previously_rejected.difference(self.accepted)
+        return self.excluded | self._rejected.keys() | still_rejected
 
     @property
     def uncounted(self) -> Set[int]:
-        """The participants that have neither a verdict nor a cached update."""
+        """The participants that are missing and have no cached update."""
         devices = self.missing - self._cached.keys()
         if self.participants is None:
             return devices
@@ -192,7 +195,7 @@ class Cohort:
         if self.participants is None:
             return True
         position = bisect_left(self.participants, device)
-        return self.participants[position : position + 1] == (device,)
+        return position < len(self.participants) and self.participants[position] == device
 
     def round_of(self, device: int) -> int:
         """The round to which a device's reply belongs."""
@@ -209,11 +212,11 @@ class Cohort:
         return not (accepted.isdisjoint(devices) and rejected.isdisjoint(devices))
 
 
-_STATUSES = tuple(status for status in ReplyStatus if status is not ReplyStatus.IDLE)
-
-
 class MutableCohort(Cohort):
-    """The transitions between the states of a device. Each ignores devices in any other state."""
+    """A cohort with the methods that move devices between states.
+
+    A method documented as "A → B" ignores the devices that are not in state A.
+    """
 
     def send(self, devices: Iterable[int]) -> None:
         """UNSENT or SILENT → BUSY."""
@@ -255,7 +258,7 @@ class MutableCohort(Cohort):
         self._move({device}, _EXPECTED, ReplyStatus.REJECTED)
         self._rejected[device] = reason
         if code == "not-finite":
-            self._not_finite += 1
+            self._not_finite_count += 1
 
     def suspend(self, device: int) -> None:
         """Any state but REJECTED and EXCLUDED → SUSPENDED."""
@@ -307,7 +310,7 @@ class MutableCohort(Cohort):
         self._recovered.add(device)
 
     def close(self, oldest_round: int) -> None:
-        """Fix `pending`, given the oldest round whose replies count in the next round."""
+        """Compute `pending`. Replies to rounds before `oldest_round` cannot count any more."""
         for device in self._by_status[ReplyStatus.BUSY]:
             if self.round_of(device) >= oldest_round:
                 self._pending[device] = self.round_of(device)

@@ -1,4 +1,4 @@
-"""The coordinator: the only object that changes who counts in a round, and when it closes.
+"""The coordinator: the only object that decides whose updates count, and when a round closes.
 
 Two rules hold for this package. It does no I/O and reads no clock, so the same events at the same
 times always give the same actions. It does not know which engine drives it.
@@ -47,44 +47,48 @@ class Coordinator:
         self._roster = MutableRoster(samples or {})
         self._exchanges = Exchanges()
         self._stragglers = Stragglers(policy.devices)
-        self._final = FinalWait(policy.devices, self._stragglers.delays)
+        self._final_wait = FinalWait(policy.devices, self._stragglers.delays)
         self._evictions: set[tuple[int, int]] = set()  # pairs of a device and a round
-        self._returning: set[int] = set()  # reinstated devices that do not take part yet
-        self._pending: dict[int, int] = {}  # between rounds: `Cohort.pending`, kept up to date
+        self._reinstated: set[int] = set()  # reinstated devices that do not take part yet
+        self._pending: dict[int, int] = {}  # see the property `pending`
 
-        self._start: StartPolicy | None = StartPolicy(policy.devices, was_absent)
+        # None once the first round may open.
+        self._start_policy: StartPolicy | None = StartPolicy(policy.devices, was_absent)
         self._cohort: MutableCohort | None = None  # while a round is open
         self._last_closed: MutableCohort | None = None
-        self._wait: RoundWait | None = None  # from the broadcast of the open round on
-        self._wakeup = 0.0  # while there is no `_wait`
-        self._next_notice: float | None = None  # while the run waits for devices to connect
+        self._round_wait: RoundWait | None = None  # from the broadcast of the open round on
+        self._wakeup = 0.0  # the time of the next `Tick` while there is no `_round_wait`
+        # When to log the absent devices next; None unless the run waits for devices to connect.
+        self._next_notice: float | None = None
 
     def handle(self, event: Event, now: float | None = None) -> list[Action]:
         """Apply an event, and return the actions that the driver must perform, in order.
 
         Args:
-            now: The time in seconds on the driver's monotonic clock. Code without a clock omits
-                it; the events from validation and audits need no time, and return no actions.
+            event: The fact to apply.
+            now: The time in seconds on the driver's monotonic clock (default: the previous time).
+                Validation and audits omit it. Their events never lead to actions.
         """
         if now is not None:
             self._now = now
         if isinstance(event, events.Tick):
-            return [*self._admit_returning(), *self._tick()]
+            return [*self._admit_reinstated(), *self._on_tick()]
 
         actions = self._apply(event)
-        if self._wait is None:
+        if self._round_wait is None:
             self._wakeup = self._now
         elif not isinstance(event, events.Measured | events.Working):
-            self._wait.changed(self._now)
+            # Signs of progress only postpone timeouts, but any other event may close the round.
+            self._round_wait.reschedule(self._now)
         return actions
 
     def next_wakeup(self) -> float:
         """The time at which the driver must send a `Tick` at the latest; it may be infinite."""
-        if self._final.has_begun:
-            return self._final.wakeup
-        if self._wait is None:
+        if self._final_wait.has_begun:
+            return self._final_wait.wakeup
+        if self._round_wait is None:
             return self._wakeup
-        return min(self._wait.wakeup, self._next_notice or math.inf)
+        return min(self._round_wait.wakeup, self._next_notice or math.inf)
 
     def open(
         self, round: int, cache: CacheView = NO_CACHE, candidates: Collection[int] | None = None
@@ -96,33 +100,44 @@ class Coordinator:
             candidates: The devices to draw from, in a replay (default: the available devices).
         """
         devices = self.devices
-        oldest = round - devices.max_staleness
+        oldest_round = round - devices.max_staleness  # updates from earlier rounds have expired
         self._exchanges.forget_finished()
-        earlier_rounds = {i: sent for i, sent in self._pending.items() if sent >= oldest}
+        earlier_rounds = {
+            device: sent_round
+            for device, sent_round in self._pending.items()
+            if sent_round >= oldest_round
+        }
         for exchange in self._exchanges.owed.values():
             exchange.is_expired = earlier_rounds.keys().isdisjoint(exchange.devices)
 
         participants = None
         if devices.per_round is not None:
-            available = self._available() if candidates is None else set(candidates)
+            available = self._available_devices() if candidates is None else set(candidates)
             available -= self._roster.departed(round) | earlier_rounds.keys()
             participants = draw_participants(devices, self._seed, round, available)
-        cached = {
-            device: computed
-            for device, computed in cache.rounds.items()
-            if computed >= oldest and (device, round) not in self._evictions
-        }
 
-        cache = CacheView(cached, cache.rejected)
-        cohort = MutableCohort(round, devices.count, participants, earlier_rounds, cache)
-        self._returning = {device for device in self._returning if self._owes_reply(device)}
-        for device in self._roster.suspended | self._returning:
+        cached_rounds = {
+            device: update_round
+            for device, update_round in cache.rounds.items()
+            if update_round >= oldest_round and (device, round) not in self._evictions
+        }
+        cohort = MutableCohort(
+            round=round,
+            count=devices.count,
+            participants=participants,
+            earlier_rounds=earlier_rounds,
+            cache=CacheView(cached_rounds, cache.rejected),
+        )
+
+        # A reinstated device stays suspended until its reply to an earlier round has arrived.
+        self._reinstated = {device for device in self._reinstated if self._owes_reply(device)}
+        for device in self._roster.suspended | self._reinstated:
             cohort.suspend(device)
         for device, reason in self._roster.exclusions().items():
             cohort.exclude(device, reason)
         self._stragglers.grace.update()
         self._cohort = cohort
-        self._start = None
+        self._start_policy = None
         return cohort
 
     def close(self) -> Tally | TooFew:
@@ -133,7 +148,7 @@ class Coordinator:
         self._pending = dict(cohort.pending)
         self._last_closed = cohort
         self._cohort = None
-        self._wait = None
+        self._round_wait = None
         self._wakeup = self._now
         return self._policy.tally(cohort, self._roster.samples)
 
@@ -171,12 +186,12 @@ class Coordinator:
     @property
     def awaited(self) -> Set[int]:
         """The devices that the open round waits for even if it has enough updates."""
-        return frozenset() if self._wait is None else self._wait.awaited
+        return frozenset() if self._round_wait is None else self._round_wait.awaited
 
     @property
     def fixed_end(self) -> float:
         """The last moment at which a reply is sure to count; infinite if progress decides."""
-        return math.inf if self._wait is None else self._wait.fixed_end
+        return math.inf if self._round_wait is None else self._round_wait.fixed_end
 
     @property
     def grace_is_known(self) -> bool:
@@ -186,12 +201,12 @@ class Coordinator:
     @property
     def final_missing(self) -> Set[int]:
         """The devices that have asked for the final model, and have not confirmed it."""
-        return self._final.missing
+        return self._final_wait.missing
 
     @property
     def final_received(self) -> Set[int]:
         """The devices that have confirmed the final model."""
-        return self._final.received
+        return self._final_wait.received
 
     def absent(self) -> list[int]:
         """The ascending ids of the devices that are neither connected nor excluded."""
@@ -201,13 +216,14 @@ class Coordinator:
         return sorted(everyone - self._exchanges.connected.keys() - self._roster.excluded)
 
     def weighting(self) -> Weighting | None:
-        """The weights of all devices; None if updates are unweighted, or no count is known."""
+        """Return the devices' weights; None if updates are unweighted or no count is known."""
         samples = self._roster.samples
-        weigh = self._policy.weigh
-        return weigh(samples) if weigh is not None and samples else None
+        if self._policy.weigh is None or not samples:
+            return None
+        return self._policy.weigh(samples)
 
     def delays(self) -> events.Delayed | None:
-        """The devices that have cost the run more time than all other devices needed."""
+        """Return a notice about the devices that have at least doubled the run's time, or None."""
         return self._stragglers.delays.summary()
 
     def state(self) -> dict[str, Any]:
@@ -226,15 +242,15 @@ class Coordinator:
         self._exchanges.restore(state["exchanges"])
         self._pending = dict(state["pending"])
         self._stragglers.restore(state["stragglers"])
-        self._start = None
+        self._start_policy = None
 
     # The decisions.
 
-    def _tick(self) -> list[Action]:
-        if self._final.has_begun:
-            return self._final.review(self._now)
+    def _on_tick(self) -> list[Action]:
+        if self._final_wait.has_begun:
+            return self._final_wait.review(self._now)
 
-        wait = self._wait
+        wait = self._round_wait
         if wait is None:
             return self._review_opening()
 
@@ -242,23 +258,26 @@ class Coordinator:
         if wait.is_paused:
             return self._wait_for_connections()
         self._next_notice = None
-        if events.MayClose() in actions and (delayed := wait.finish(self._now)):
-            return [delayed, *actions]
+        if events.MayClose() in actions:
+            delay_notice = wait.charge_delay(self._now)
+            if delay_notice is not None:
+                return [delay_notice, *actions]
         return actions
 
     def _review_opening(self) -> list[Action]:
+        """Decide whether the next round may open; otherwise schedule the next review."""
         opens_at = self._now
         advice = ""
-        if self._start is not None:
+        if self._start_policy is not None:
             connected = self._exchanges.connected.keys()
-            opens_at = self._start.starts_at(connected, self._roster.excluded, self._now)
-            advice = self._start.advice(self._now)
+            opens_at = self._start_policy.starts_at(connected, self._roster.excluded, self._now)
+            advice = self._start_policy.advice(self._now)
         if opens_at <= self._now:
             if self._can_open():
-                self._start = None
+                self._start_policy = None
                 self._next_notice = None
                 return [events.MayOpen()]
-            opens_at = math.inf
+            opens_at = math.inf  # only a new connection can help
             advice = ""
 
         actions = self._wait_for_connections(advice)
@@ -267,20 +286,24 @@ class Coordinator:
 
     def _can_open(self) -> bool:
         connected = self._exchanges.connected
-        if self.devices.per_round is None or not connected:
-            return bool(connected)
+        if not connected:
+            return False
+        if self.devices.per_round is None:
+            return True
+
         excluded = self._roster.excluded
-        unusable = sum(device in connected for device in excluded | self._roster.suspended)
-        return self._policy.can_draw(len(connected) - unusable, len(excluded))
+        unusable = excluded | self._roster.suspended
+        unusable_count = sum(device in connected for device in unusable)
+        return self._policy.can_draw(len(connected) - unusable_count, len(excluded))
 
     def _wait_for_connections(self, advice: str = "") -> list[Action]:
-        """Name the absent devices at regular intervals, or stop if none can ever return."""
+        """Return a `Waiting` notice if one is due, or `Stop` if all devices are banned."""
         if len(self._roster.banned) == self.devices.count:
             error = RoundError("all devices have been banned", code="too-few-replies")
             return [events.Stop(error)]
 
         interval_s = SILENCE_S
-        if self._start is not None:
+        if self._start_policy is not None:
             interval_s = self.devices.deadline_s or SHORTEST_DEADLINE_S
             if self._next_notice is None:  # devices usually need a moment to join
                 self._next_notice = self._now + interval_s
@@ -289,11 +312,12 @@ class Coordinator:
         self._next_notice = self._now + interval_s
         return [events.Waiting(self.absent(), advice)]
 
-    def _available(self) -> set[int]:
+    def _available_devices(self) -> set[int]:
         """The devices that a round may draw. An asynchronous round skips busy processes."""
         available = self._exchanges.connected.keys() - self._roster.suspended
         if self.devices.max_staleness:
-            available.difference_update(*self._exchanges.owed)
+            for busy_process in self._exchanges.owed:
+                available.difference_update(busy_process)
         return available
 
     # The events.
@@ -301,55 +325,55 @@ class Coordinator:
     def _apply(self, event: Event) -> list[Action]:
         match event:
             case events.Replied(processes):
-                return self._replied(processes)
+                return self._on_replied(processes)
             case events.Planned():
-                return self._planned()
+                return self._on_planned()
             case events.Joined(process, is_returning, wants_model):
-                self._final.joined(process, wants_model, self._now)
-                return self._joined(process, is_returning)
+                self._final_wait.joined(process, wants_model, self._now)
+                return self._on_joined(process, is_returning)
             case events.Ready():
-                return self._ready(event)
+                return self._on_ready(event)
             case events.Dismissed(devices):
                 return self._dismiss(devices)
             case _:
-                self._note(event)
+                self._apply_without_actions(event)
                 return []
 
-    def _note(self, event: Event) -> None:  # noqa: PLR0912  # one case for each event
+    def _apply_without_actions(self, event: Event) -> None:  # noqa: PLR0912  # one case for each event
         """Apply an event that requires no action."""
         cohort = self._cohort
         match event:
             case events.Left(process):
-                self._left(process)
+                self._on_left(process)
             case events.Published():
-                self._final.begin(self._now)
+                self._final_wait.begin(self._now)
             case events.Confirmed(process):
-                self._final.confirmed(process, self._now)
-            case events.Measured(transfers) if self._final.has_begun:
-                self._final.measure(transfers, self._now)
-            case events.Working(process) if self._final.has_begun:
-                self._final.work(process, self._now)
+                self._final_wait.confirmed(process, self._now)
+            case events.Measured(transfers) if self._final_wait.has_begun:
+                self._final_wait.credit_transfers(transfers, self._now)
+            case events.Working(process) if self._final_wait.has_begun:
+                self._final_wait.credit_computation(process, self._now)
             case events.Measured(transfers):
-                if self._wait is not None:
-                    self._wait.measure(transfers, self._now)
+                if self._round_wait is not None:
+                    self._round_wait.credit_transfers(transfers, self._now)
             case events.Working(process):
                 if (exchange := self._exchanges.owed.get(process)) is not None:
-                    exchange.progress.work(self._now)
+                    exchange.progress.credit_computation(self._now)
             case events.ReplyLost(process):
                 self._forget_pending(process)
             case events.RolledBack():
-                self._rolled_back()
+                self._on_rolled_back()
             case events.Claimed(samples):
                 if self._policy.weigh is not None:
-                    self._roster.claim(samples)
+                    self._roster.add_sample_claims(samples)
             case events.Banned(device, reason, first_round):
                 self._roster.ban(device, Ban(reason, first_round))
-                self._note(events.Excluded(device, reason))
+                self._apply_without_actions(events.Excluded(device, reason))
             case events.Revoked(device, reason):
                 self._roster.revoke(device, reason)
             case events.Suspended(device):
                 self._roster.suspend(device)
-                self._returning.discard(device)
+                self._reinstated.discard(device)
             case events.Reinstated(device):
                 self._reinstate(device)
             case events.Evicted(device, round):
@@ -358,34 +382,40 @@ class Coordinator:
                 devices = replace(self.devices, max_staleness=max_staleness)
                 self._policy = replace(self._policy, devices=devices)
         if cohort is not None:
-            self._release(_note_in_cohort(cohort, event))
+            no_longer_awaited = _apply_to_cohort(cohort, event)
+            self._release(no_longer_awaited)
 
-    def _planned(self) -> list[Action]:
+    def _on_planned(self) -> list[Action]:
         cohort = self._cohort
         assert cohort is not None
         drawn = cohort.devices if cohort.participants is None else cohort.participants
         actions = self._send(self._exchanges.processes_of(drawn))
-        self._wait = RoundWait(cohort, self._exchanges, self._policy, self._stragglers, self._now)
+        self._round_wait = RoundWait(
+            cohort, self._exchanges, self._policy, self._stragglers, self._now
+        )
         return actions
 
     def _send(self, processes: Iterable[Process]) -> list[Action]:
         """Send the open round to those of these connected processes that owe no reply."""
         cohort = self._cohort
         assert cohort is not None
-        sent = []
-        asked: list[int] = []
+        recipients = []
+        asked_devices: list[int] = []
         for process in processes:
             devices = self._devices_to_ask(process)
             if not devices or process in self._exchanges.owed:
                 continue
             progress = self._progress_in_round(process)
-            self._exchanges.begin(Exchange(process, devices, cohort.round, self._now, progress))
-            sent.append(process)
-            asked += devices
+            exchange = Exchange(
+                process, devices, round=cohort.round, sent_at=self._now, progress=progress
+            )
+            self._exchanges.begin(exchange)
+            recipients.append(process)
+            asked_devices += devices
 
-        cohort.send(asked)
-        self._stragglers.grace.sent(asked)
-        return [events.Send(sent)] if sent else []
+        cohort.send(asked_devices)
+        self._stragglers.grace.sent(asked_devices)
+        return [events.Send(recipients)] if recipients else []
 
     def _devices_to_ask(self, process: Process) -> tuple[int, ...]:
         """The participants in a process; empty if the open round needs no reply from it."""
@@ -395,22 +425,30 @@ class Coordinator:
         if cohort.participants is not None:
             devices = tuple(device for device in process if cohort.is_drawn(device))
         suspended = cohort.with_status(ReplyStatus.SUSPENDED)
-        is_suspended = all(device in suspended for device in devices)
-        return () if is_suspended or cohort.any_replied(process) else devices
+        all_are_suspended = all(device in suspended for device in devices)
+        if all_are_suspended or cohort.any_replied(process):
+            return ()
+        return devices
 
     def _progress_in_round(self, process: Process) -> Progress:
-        """Joining again must not give a process more time for the same round."""
+        """Return the process's progress timeout for the open round, or start a new one.
+
+        The timeout is reused so that a process cannot gain time by reconnecting.
+        """
         assert self._cohort is not None
-        for exchange in self._exchanges.of(process):
+        for exchange in self._exchanges.latest_for(process):
             if exchange.round == self._cohort.round:
                 return exchange.progress
         return Progress(self._now, self.devices.min_bytes_per_s)
 
-    def _replied(self, processes: Iterable[Process]) -> list[Action]:
-        """End exchanges. A process that has answered an earlier round is sent the open one."""
+    def _on_replied(self, processes: Iterable[Process]) -> list[Action]:
+        """End the exchanges of these processes.
+
+        A process whose reply to an earlier round did not count is then sent the open round.
+        """
         cohort = self._cohort
         arrived: list[int] = []
-        behind = []
+        lagging: list[Process] = []
         for process in processes:
             exchange = self._exchanges.owed.get(process)
             if exchange is None:
@@ -425,11 +463,11 @@ class Coordinator:
             if exchange.round == cohort.round:
                 arrived += exchange.devices
                 continue
-            if cohort.any_replied(process):
+            if cohort.any_replied(process):  # its reply to an earlier round was validated
                 arrived += cohort.earlier_rounds.keys() & process
             else:
                 cohort.give_up(process)
-                behind.append(process)
+                lagging.append(process)
             is_too_late = exchange.round < cohort.round - self.devices.max_staleness
             if is_too_late and self.devices.grace_factor is not None:
                 cohort.note_too_late(exchange.devices, exchange.round)
@@ -437,19 +475,21 @@ class Coordinator:
         if cohort is None:
             return []
         cohort.arrive(arrived)
-        if not behind:
+        if not lagging:
             return []
-        self._release_idle(behind)
-        return self._send([each for each in behind if each[0] in self._exchanges.connected])
+        self._release_idle(lagging)
+        connected = [process for process in lagging if process[0] in self._exchanges.connected]
+        return self._send(connected)
 
-    def _joined(self, process: Process, is_returning: bool) -> list[Action]:
-        """Offer a process to continue its exchange, and abandon all others of its devices."""
+    def _on_joined(self, process: Process, is_returning: bool) -> list[Action]:
+        """Let a returning process resume its exchange, and abandon its devices' other exchanges."""
+        # The process counts as connected only from the event `Ready` on.
         self._exchanges.disconnect(process)
         for device in process:
-            self._roster.readmit(device)
+            self._roster.lift_revocation(device)
 
         actions: list[Action] = []
-        for exchange in self._exchanges.of(process):
+        for exchange in self._exchanges.latest_for(process):
             if is_returning and exchange.process == process and self._can_resume(exchange):
                 actions.append(events.OfferResume(process))
             else:
@@ -463,43 +503,43 @@ class Coordinator:
             return False
         return not cohort.any_replied(exchange.process)
 
-    def _ready(self, event: events.Ready) -> list[Action]:
+    def _on_ready(self, event: events.Ready) -> list[Action]:
         actions: list[Action] = []
         for process in event.processes:
             self._exchanges.connect(process)
             exchange = self._exchanges.owed.get(process)
             if exchange is None:
                 continue
-            # A reply must be awaited even if it has expired since the offer: it is on its way.
+            # A resumed reply is already on its way, so it continues even if it has since expired.
             can_download = event.resumes == "download" and self._can_resume(exchange)
             if event.resumes == "reply" or can_download:
-                exchange.awaited_until = None
+                exchange.reconnect_deadline = None
                 actions.append(events.Resume(process))
             else:
                 actions.append(self._abandon(exchange))
 
-        if self._wait is not None:
+        if self._round_wait is not None:
             actions += self._send(event.processes)
             for process in event.processes:
-                self._wait.joined_late(process, self._now)
+                self._round_wait.await_ready_process(process, self._now)
         return actions
 
     def _reinstate(self, device: int) -> None:
         if device not in self._roster.suspended:
             return
         self._roster.reinstate(device)
-        self._returning.add(device)
-        if self._wait is not None:
-            self._wait.wakeup = self._now
+        self._reinstated.add(device)
+        if self._round_wait is not None:
+            self._round_wait.wakeup = self._now
 
-    def _admit_returning(self) -> list[Action]:
+    def _admit_reinstated(self) -> list[Action]:
         """Add reinstated devices to the open round, and send it to them if necessary."""
         cohort = self._cohort
-        if not self._returning or cohort is None or self._wait is None:
+        if not self._reinstated or cohort is None or self._round_wait is None:
             return []
 
         admitted = []
-        for device in sorted(self._returning):
+        for device in sorted(self._reinstated):
             exchange = self._exchanges.latest(device)
             is_busy = self._owes_reply(device)
             # A reply to an earlier round must arrive first, or it could be taken for a new one.
@@ -507,31 +547,31 @@ class Coordinator:
                 continue
             cohort.reinstate(device, is_busy=is_busy)
             admitted.append(device)
-        self._returning.difference_update(admitted)
+        self._reinstated.difference_update(admitted)
 
         processes = self._exchanges.processes_of(cohort.expected & set(admitted))
         actions = self._send(processes)
         for process in processes:
-            self._wait.joined_late(process, self._now)
+            self._round_wait.await_ready_process(process, self._now)
         return actions
 
     def _owes_reply(self, device: int) -> bool:
         exchange = self._exchanges.latest(device)
         return exchange is not None and exchange.is_owed and device in exchange.devices
 
-    def _left(self, process: Process) -> None:
-        self._final.left(process, self._now)
+    def _on_left(self, process: Process) -> None:
+        self._final_wait.left(process, self._now)
         self._exchanges.disconnect(process)
         if (exchange := self._exchanges.owed.get(process)) is not None:
-            exchange.disconnect(self._now)
-        if self._wait is not None:
-            self._wait.left(process, self._now)
+            exchange.set_reconnect_deadline(self._now)
+        if self._round_wait is not None:
+            self._round_wait.left(process, self._now)
 
     def _dismiss(self, devices: Collection[int]) -> list[Action]:
-        self._final.left(devices, self._now)
+        self._final_wait.left(devices, self._now)
         self._exchanges.disconnect(devices)
         self._release(devices)
-        return [self._abandon(exchange) for exchange in self._exchanges.of(devices)]
+        return [self._abandon(exchange) for exchange in self._exchanges.latest_for(devices)]
 
     def _abandon(self, exchange: Exchange) -> Action:
         """Give up the reply of an exchange. Its participants can then be sent the open round."""
@@ -543,9 +583,10 @@ class Coordinator:
                 self._release_idle([exchange.process])
         return events.Abandon(exchange.process)
 
-    def _rolled_back(self) -> None:
-        """Drop the replies in transit. Hooks and the record must agree that none is pending."""
+    def _on_rolled_back(self) -> None:
+        """Stop counting on the replies in transit, which belong to a discarded model."""
         self._pending = {}
+        # Hooks and the round's record still read the closed cohort.
         if self._last_closed is not None:
             self._last_closed.drop_pending()
 
@@ -554,8 +595,8 @@ class Coordinator:
             self._pending.pop(device, None)
 
     def _release(self, devices: Iterable[int]) -> None:
-        if self._wait is not None:
-            self._wait.release(devices)
+        if self._round_wait is not None:
+            self._round_wait.release(devices)
 
     def _release_idle(self, processes: Iterable[Process]) -> None:
         """Stop awaiting the devices that have dropped out of the open round."""
@@ -564,7 +605,7 @@ class Coordinator:
             self._release([device for device in process if device not in self._cohort.expected])
 
 
-def _note_in_cohort(  # noqa: PLR0911  # one case for each event
+def _apply_to_cohort(  # noqa: PLR0911  # one case for each event
     cohort: MutableCohort, event: Event
 ) -> Collection[int]:
     """Apply an event to the open round, and return the devices that it no longer awaits."""

@@ -1,23 +1,25 @@
 """The device processes: which are connected, and which owe a reply.
 
-An exchange begins when a process is sent a round, and ends with its reply. Until then the process
-owes a reply, and is sent no further round. A slow process therefore skips the rounds that close in
-the meantime, instead of downloading models that it cannot use. An exchange outlives its stream, so
-that a process that reconnects can continue it.
+A process is identified by the tuple of its device ids. An *exchange* begins when the server sends
+the process a `Round` message, and ends with the reply. Until then the process *owes* a reply, and
+receives no further `Round` message. A slow process therefore skips the rounds that close in the
+meantime, instead of downloading models that it cannot use. An exchange survives a lost connection,
+so that the process can reconnect and continue.
 
-Without [devices] deadline_s, a round waits for a process for as long as it makes progress:
+Without [devices] deadline_s, a round waits for a process until its *progress timeout*:
 
-- Transfers count as progress if they reach [devices] min_bytes_per_s, and only up to twice the
-  bytes that the exchange needs. Until half of the devices have replied, they share that rate.
-- Computation counts for up to ten times the time in which half of the awaited devices replied. The
-  Byzantine devices are fewer than half, so they cannot increase that time.
-- In addition, a process may be silent for 60 s, which covers gaps in cellular links.
+- The timeout starts at 60 s, which covers gaps in cellular links.
+- A transfer postpones the timeout if its rate is at least [devices] min_bytes_per_s. Until half of
+  the devices have replied, that rate is divided by the number of processes that owe a reply.
+- At most twice the bytes that the exchange needs can count as progress.
+- Computation postpones the timeout by at most ten times the median reply time. Fewer than half of
+  the devices are Byzantine, so they cannot inflate the median.
 """
 
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from comlad.coordinator._timers import ProgressTimer
 from comlad.coordinator.events import Process, Transfer
@@ -28,12 +30,22 @@ SILENCE_S = 60.0
 _COMPUTATION_FACTOR = 10
 # The time for the remaining parts of a reply that is split over several messages.
 _SPLIT_REPLY_S = 10.0
-# A process needs about this long to reconnect, so it is not worth waiting for less work.
+# The typical time to reconnect. A round does not wait for a process that had worked for less time.
 _RECONNECT_S = 1.0
 
 
+class _Measurement(NamedTuple):
+    total_bytes: int
+    time: float
+
+
 class Progress:
-    """The time that the default deadline gives one process in one round."""
+    """The progress timeout of one process in one round.
+
+    Args:
+        now: The start time. All times are in seconds on the clock passed to `Coordinator.handle`.
+        min_rate: The lowest transfer rate that counts as progress, in bytes per second.
+    """
 
     def __init__(self, now: float, min_rate: float) -> None:
         self.transferred_at: float | None = None  # when a transfer last reached the minimum rate
@@ -41,82 +53,129 @@ class Progress:
         self._timer = ProgressTimer(now, SILENCE_S, min_rate)
         self._min_rate = min_rate
         self._credited_bytes = 0
-        self._computing_s = 0.0
-        self._measured: tuple[int, float] | None = None  # the last byte count, and its time
+        self._computation_extension_s = 0.0  # the total by which computation postponed the timer
+        self._last_measurement: _Measurement | None = None
 
-    def measure(self, transfer: Transfer, now: float, sharing: int) -> None:
-        """Credit the growth of a byte count; `sharing` processes share the minimum rate."""
-        earlier_bytes, since = self._measured or (transfer.total_bytes, now)
-        self._measured = transfer.total_bytes, now
-        size = min(transfer.total_bytes - earlier_bytes, transfer.max_bytes - self._credited_bytes)
-        if size <= 0:  # a new stream counts from zero again
+    def credit_transfer(self, transfer: Transfer, now: float, sharing_count: int) -> None:
+        """Postpone the timeout for the bytes that were transferred since the previous call.
+
+        Args:
+            sharing_count: The number of processes that share the server's link. Each byte counts
+                this many times, so that each process needs only its share of the minimum rate.
+        """
+        previous = self._last_measurement
+        self._last_measurement = _Measurement(transfer.total_bytes, now)
+        if previous is None:  # the bytes so far may belong to an earlier round
             return
 
-        self._credited_bytes += size
-        if size * sharing >= (now - since) * self._min_rate:
-            self._timer.advance(size * sharing, now, since)
+        # This is negative after a reconnection, because a new stream counts from zero.
+        new_bytes = transfer.total_bytes - previous.total_bytes
+        remaining_allowance = transfer.max_bytes - self._credited_bytes
+        credited_bytes = min(new_bytes, remaining_allowance)
+        if credited_bytes <= 0:
+            return
+        self._credited_bytes += credited_bytes
+
+        scaled_bytes = credited_bytes * sharing_count
+        required_bytes = (now - previous.time) * self._min_rate
+        if scaled_bytes >= required_bytes:
+            # Passing `since` revives an expired timer, which only a fast enough transfer may do.
+            self._timer.advance(scaled_bytes, now, since=previous.time)
             self.transferred_at = now
         else:
-            self._timer.advance(size * sharing, now)
+            self._timer.advance(scaled_bytes, now)
 
-    def work(self, now: float) -> None:
-        """Credit the claim that the process is still computing; `expires_at` limits the total."""
-        self._computing_s += now + SILENCE_S - self._timer.expires_at
-        self._timer.expires_at = now + SILENCE_S
+    def credit_computation(self, now: float) -> None:
+        """Restart the timer, because the process claims that it is still computing."""
+        new_expiry = now + SILENCE_S
+        extension_s = new_expiry - self._timer.expires_at
+        self._computation_extension_s += extension_s
+        self._timer.expires_at = new_expiry
         self.working_at = now
 
-    def expires_at(self, median_s: float) -> float:
-        """The end of the wait without further progress; half of the replies took `median_s`."""
-        excess_s = max(self._computing_s - _COMPUTATION_FACTOR * median_s, 0)
+    def times_out_at(self, median_reply_s: float) -> float:
+        """Return the time at which the wait ends if the process makes no further progress.
+
+        The median reply time limits the credit for computation. Pass infinity for no limit.
+        """
+        max_extension_s = _COMPUTATION_FACTOR * median_reply_s
+        excess_s = max(self._computation_extension_s - max_extension_s, 0)
         return self._timer.expires_at - excess_s
 
     def state(self) -> dict[str, Any]:
-        """A copy of all fields as JSON values."""
-        return {**vars(self), "_timer": self._timer.expires_at}
+        """Return a copy of all fields as JSON values."""
+        return {
+            "transferred_at": self.transferred_at,
+            "working_at": self.working_at,
+            "_timer": self._timer.expires_at,
+            "_min_rate": self._min_rate,
+            "_credited_bytes": self._credited_bytes,
+            "_computing_s": self._computation_extension_s,
+            "_measured": self._last_measurement,
+        }
 
     @classmethod
-    def restored(cls, state: Mapping[str, Any]) -> "Progress":
-        progress = cls(0.0, state["_min_rate"])
+    def from_state(cls, state: Mapping[str, Any]) -> "Progress":
+        """Rebuild a saved timeout. The clock must continue from the time at which it was saved."""
+        progress = cls(now=0.0, min_rate=state["_min_rate"])
+        progress.transferred_at = state["transferred_at"]
+        progress.working_at = state["working_at"]
         progress._timer.expires_at = state["_timer"]
-        vars(progress).update({**state, "_timer": progress._timer})
+        progress._credited_bytes = state["_credited_bytes"]
+        progress._computation_extension_s = state["_computing_s"]
+        if state["_measured"] is not None:
+            progress._last_measurement = _Measurement(*state["_measured"])
         return progress
 
 
 @dataclass(eq=False, slots=True)
 class Exchange:
-    """One round of one device process. Drivers may read it, but must not change it."""
+    """One round of one device process. Only the coordinator may change it."""
 
     process: Process
-    devices: tuple[int, ...]  # those of the process that participate in the round
+    devices: tuple[int, ...]  # the ids of the process's devices that participate in the round
     round: int
     sent_at: float
     progress: Progress
     is_owed: bool = True  # false once the process has replied, or can no longer continue
-    is_expired: bool = False  # its reply no longer counts
-    is_overdue: bool = False  # the default deadline has given up on it
-    replied_at: float = math.inf
-    awaited_until: float | None = None  # the time by which a disconnected process must be back
+    is_expired: bool = False  # the round is so old that the reply no longer counts
+    has_timed_out: bool = False  # the progress timeout has passed, so rounds do not await the reply
+    replied_at: float = math.inf  # infinite until the process replies
+    reconnect_deadline: float | None = None  # None while the process is connected
 
     @property
     def seconds(self) -> float:
-        """The time from sending the round to the reply; infinite without a reply."""
+        """The time from sending the `Round` message to the reply; infinite without a reply."""
         return self.replied_at - self.sent_at
 
-    def expires_at(self, median_s: float) -> float:
-        """As `Progress.expires_at`, but soon after a reply that lacks some of the devices."""
-        return min(self.progress.expires_at(median_s), self.replied_at + _SPLIT_REPLY_S)
+    def times_out_at(self, median_reply_s: float) -> float:
+        """Return the time at which the wait for the missing updates of this process ends.
 
-    def disconnect(self, now: float) -> None:
-        """Wait for the process's return at most as long as it would take to repeat its work."""
+        If the process has replied for only some of its devices, the others have at most 10 s more.
+        """
+        timeout = self.progress.times_out_at(median_reply_s)
+        has_replied = self.replied_at < math.inf
+        if has_replied:
+            return min(timeout, self.replied_at + _SPLIT_REPLY_S)
+        return timeout
+
+    def set_reconnect_deadline(self, now: float) -> None:
+        """Set the time by which a process that has just disconnected must reconnect.
+
+        The process gets as much time as it would need to repeat its work, up to `SILENCE_S`.
+        """
         worked_s = now - self.sent_at
-        self.awaited_until = now + min(worked_s, SILENCE_S) if worked_s >= _RECONNECT_S else now
+        if worked_s >= _RECONNECT_S:
+            self.reconnect_deadline = now + min(worked_s, SILENCE_S)
+        else:
+            self.reconnect_deadline = now
 
 
 class Exchanges:
     """The connected processes, and the exchanges that are unfinished or belong to the open round.
 
     Attributes:
-        connected: The process of each device that can be sent rounds, by device id.
+        connected: The process of each device that is ready for rounds, by device id.
         owed: The exchanges without a reply, by process.
     """
 
@@ -126,7 +185,8 @@ class Exchanges:
         self._latest: dict[int, Exchange] = {}  # by device id
 
     def connect(self, process: Process) -> None:
-        self.connected.update(dict.fromkeys(process, process))
+        for device in process:
+            self.connected[device] = process
 
     def disconnect(self, devices: Iterable[int]) -> None:
         for device in devices:
@@ -134,32 +194,39 @@ class Exchanges:
 
     def begin(self, exchange: Exchange) -> None:
         self.owed[exchange.process] = exchange
-        self._latest.update(dict.fromkeys(exchange.process, exchange))
+        for device in exchange.process:
+            self._latest[device] = exchange
 
     def end(self, exchange: Exchange) -> None:
+        """Mark an exchange as answered or abandoned.
+
+        A timeout describes the wait, which ends here. `is_expired` describes the reply, and stays.
+        """
         exchange.is_owed = False
-        exchange.is_overdue = False
+        exchange.has_timed_out = False
         del self.owed[exchange.process]
 
     def forget_finished(self) -> None:
-        """Keep only the unfinished exchanges, when a round opens."""
+        """Drop the finished exchanges. The coordinator calls this when a round opens."""
         self._latest = {}
         for exchange in self.owed.values():
-            self._latest.update(dict.fromkeys(exchange.process, exchange))
+            for device in exchange.process:
+                self._latest[device] = exchange
 
     def latest(self, device: int) -> Exchange | None:
         return self._latest.get(device)
 
-    def of(self, devices: Iterable[int]) -> list[Exchange]:
-        """The latest exchanges of these devices, each once."""
+    def latest_for(self, devices: Iterable[int]) -> list[Exchange]:
+        """Return the latest exchanges of these devices, without duplicates."""
         exchanges = (self._latest[device] for device in devices if device in self._latest)
         return list(dict.fromkeys(exchanges))
 
     def processes_of(self, devices: Collection[int]) -> list[Process]:
-        """The connected processes of these devices, each once."""
+        """Return the connected processes of these devices, without duplicates."""
         processes = (self.connected[device] for device in devices if device in self.connected)
         # Keyed by the first device, because hashing a process takes time in proportion to its size.
-        return list({process[0]: process for process in processes}.values())
+        by_first_device = {process[0]: process for process in processes}
+        return list(by_first_device.values())
 
     def state(self) -> list[dict[str, Any]]:
         """A copy of the unfinished exchanges as JSON values."""
@@ -171,16 +238,23 @@ class Exchanges:
                 "sent_at": exchange.sent_at,
                 "progress": exchange.progress.state(),
                 "is_expired": exchange.is_expired,
-                "is_overdue": exchange.is_overdue,
-                "awaited_until": exchange.awaited_until,
+                "is_overdue": exchange.has_timed_out,
+                "awaited_until": exchange.reconnect_deadline,
             }
             for exchange in self.owed.values()
         ]
 
     def restore(self, state: Iterable[Mapping[str, Any]]) -> None:
+        """Rebuild saved exchanges. The clock must continue from the time of the save."""
         for saved in state:
-            fields = dict(saved)
-            fields["process"] = tuple(saved["process"])
-            fields["devices"] = tuple(saved["devices"])
-            fields["progress"] = Progress.restored(saved["progress"])
-            self.begin(Exchange(**fields))
+            exchange = Exchange(
+                process=tuple(saved["process"]),
+                devices=tuple(saved["devices"]),
+                round=saved["round"],
+                sent_at=saved["sent_at"],
+                progress=Progress.from_state(saved["progress"]),
+                is_expired=saved["is_expired"],
+                has_timed_out=saved["is_overdue"],
+                reconnect_deadline=saved["awaited_until"],
+            )
+            self.begin(exchange)

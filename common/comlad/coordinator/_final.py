@@ -5,7 +5,8 @@ the model is awaited while it makes progress, as in a round (see `_exchanges.py`
 
 - It may be silent for 60 s, or disconnected for 5 s.
 - Its download counts if it reaches [devices] min_bytes_per_s.
-- Its computation counts for up to ten times a typical duration that attackers cannot increase.
+- Its computation counts for up to ten times the median time to confirm the model, or ten times the
+  duration of the last round if that is longer.
 - The wait for the f slowest devices is limited by [devices] wait_budget.
 
 The last two limits do not apply if f is 0, or to the devices in [devices] always_await.
@@ -24,7 +25,7 @@ from comlad.coordinator.events import Action, Delivering, MayFinish, Process, Tr
 # The default of [devices] final_wait_s.
 _LONGEST_WAIT_S = 600.0
 # The time for which a disconnected device is awaited.
-_RETURN_S = 5.0
+_RECONNECT_WAIT_S = 5.0
 # The interval between notices about the awaited devices.
 _NOTICE_S = 30.0
 
@@ -37,17 +38,17 @@ class FinalWait:
         wakeup: The time of the next `review`.
     """
 
-    def __init__(self, devices: Devices, delays: DelayAccount) -> None:
+    def __init__(self, settings: Devices, delays: DelayAccount) -> None:
         self.missing: set[int] = set()
         self.wakeup = math.inf
-        self._devices = devices
+        self._settings = settings
         self._delays = delays
         self._began_at: float | None = None
         self._confirmed_s: dict[int, float] = {}  # the time that each device needed
-        self._left_at: dict[int, float] = {}  # of the missing devices that are disconnected
+        self._left_at: dict[int, float] = {}  # when each disconnected, missing device left
         self._progress: dict[int, Progress] = {}
         self._given_up: set[int] = set()  # devices that are never awaited again
-        self._round_s = 0.0  # the time that the last round needed without its slowest devices
+        self._last_round_s = 0.0  # the time that the last round needed without its slowest devices
         self._budget_end: float | None = None
         self._next_notice = -math.inf
 
@@ -61,21 +62,23 @@ class FinalWait:
         return self._confirmed_s.keys()
 
     def begin(self, now: float) -> None:
+        """Start the wait. Devices that left earlier get the full time to reconnect."""
         self._began_at = now
-        self._round_s = self._delays.latest_others_s
+        self._last_round_s = self._delays.latest_others_s
         self._left_at = dict.fromkeys(self._left_at, now)
         self.wakeup = now
 
     def review(self, now: float) -> list[Action]:
         """Decide whether the wait ends now, and set `wakeup`."""
         assert self._began_at is not None
-        end = self._began_at + (self._devices.final_wait_s or _LONGEST_WAIT_S)
-        expiries = self._expiries()
-        self._given_up.update(device for device in expiries if expiries[device] <= now)
-        for device in self._left_at.keys() & expiries.keys():
-            expiries[device] = min(expiries[device], self._left_at[device] + _RETURN_S)
+        end = self._began_at + (self._settings.final_wait_s or _LONGEST_WAIT_S)
+        timeouts = self._timeouts()
+        self._given_up.update(device for device in timeouts if timeouts[device] <= now)
+        # A disconnected device is not given up for good: it is awaited again if it reconnects.
+        for device in self._left_at.keys() & timeouts.keys():
+            timeouts[device] = min(timeouts[device], self._left_at[device] + _RECONNECT_WAIT_S)
 
-        awaited = sorted(device for device in expiries if expiries[device] > now)
+        awaited = sorted(device for device in timeouts if timeouts[device] > now)
         if not awaited or now >= end:
             self.wakeup = math.inf
             return [MayFinish()]
@@ -84,8 +87,11 @@ class FinalWait:
         if now >= self._next_notice:
             actions.append(Delivering(awaited))
             self._next_notice = now + _NOTICE_S
-        self.wakeup = min(end, self._next_notice, *(expiries[device] for device in awaited))
-        if self._budget_end is None and len(awaited) <= self._devices.tolerated:
+        first_timeout = min(timeouts[device] for device in awaited)
+        self.wakeup = min(end, self._next_notice, first_timeout)
+
+        # Once only the f slowest devices remain, the waiting budget starts to run.
+        if self._budget_end is None and len(awaited) <= self._settings.tolerated:
             self._delays.add_others(now - self._began_at)
             self._budget_end = now + self._delays.budget_s
             self.wakeup = now
@@ -111,18 +117,19 @@ class FinalWait:
         self._forget(process)
         self.wakeup = now
 
-    def work(self, process: Process, now: float) -> None:
+    def credit_computation(self, process: Process, now: float) -> None:
         """Credit the claim that a process is still evaluating the model."""
         for device in self.missing.intersection(process):
-            self._progress_of(device).work(now)
+            self._progress_of(device).credit_computation(now)
 
-    def measure(self, transfers: Mapping[Process, Transfer], now: float) -> None:
+    def credit_transfers(self, transfers: Mapping[Process, Transfer], now: float) -> None:
         """Credit the progress of the downloads."""
-        # Until half have confirmed, the server's own link may be the bottleneck.
-        sharing = len(transfers) if self._typical_s() == math.inf else 1
+        # Until half of the devices have confirmed, the server's own link may be the bottleneck.
+        half_have_confirmed = self._typical_s() < math.inf
+        sharing_count = 1 if half_have_confirmed else len(transfers)
         for process, transfer in transfers.items():
             for device in self.missing.intersection(process):
-                self._progress_of(device).measure(transfer, now, sharing)
+                self._progress_of(device).credit_transfer(transfer, now, sharing_count)
 
     def _forget(self, process: Process) -> None:
         self.missing.difference_update(process)
@@ -132,34 +139,38 @@ class FinalWait:
     def _progress_of(self, device: int) -> Progress:
         assert self._began_at is not None
         if device not in self._progress:
-            self._progress[device] = Progress(self._began_at, self._devices.min_bytes_per_s)
+            self._progress[device] = Progress(self._began_at, self._settings.min_bytes_per_s)
         return self._progress[device]
 
-    def _expiries(self) -> dict[int, float]:
+    def _timeouts(self) -> dict[int, float]:
         """The time at which each remaining device is given up, unless it makes progress."""
-        devices = self._devices
+        settings = self._settings
         # A straggler must finish its last round before it can take the model.
-        typical_s = max(self._typical_s(), self._round_s)
+        typical_s = max(self._typical_s(), self._last_round_s)
         budget_end = math.inf if self._budget_end is None else self._budget_end
 
-        expiries = {}
+        timeouts = {}
         for device in self.missing - self._given_up:
             progress = self._progress_of(device)
-            if devices.tolerated == 0 or device in devices.always_await:
-                expiries[device] = progress.expires_at(math.inf)
+            if settings.tolerated == 0 or device in settings.always_await:
+                timeouts[device] = progress.times_out_at(median_reply_s=math.inf)
             else:
-                expiries[device] = min(progress.expires_at(typical_s), budget_end)
-        return expiries
+                timeouts[device] = min(progress.times_out_at(typical_s), budget_end)
+        return timeouts
 
     def _typical_s(self) -> float:
-        """The median time that devices need for the model; infinite until it is known.
+        """Return the median time to confirm the model; infinite until it is known.
 
-        Attackers may be the majority of the devices that ask for the model, so this is never the
-        time of one of the f slowest. It is 0 if at most f devices have asked.
+        Attackers may be the majority of the devices that ask for the model. A lower rank therefore
+        replaces the median if the median is among the f slowest devices. The result is 0 if at most
+        f devices have asked.
         """
         times = sorted(self._confirmed_s.values())
-        count = len(times) + len(self.missing.difference(self._given_up, self._left_at))
-        rank = min((count - 1) // 2, count - 1 - self._devices.tolerated)
+        still_working = self.missing.difference(self._given_up, self._left_at)
+        device_count = len(times) + len(still_working)
+        median_rank = (device_count - 1) // 2
+        highest_trusted_rank = device_count - 1 - self._settings.tolerated
+        rank = min(median_rank, highest_trusted_rank)
         if rank < 0:
             return 0.0
         return times[rank] if rank < len(times) else math.inf

@@ -14,7 +14,7 @@ class Roster:
 
     def __init__(self, samples: Mapping[int, int]) -> None:
         self._bans: dict[int, Ban] = {}
-        self._revoked: dict[int, str] = {}  # with the reason
+        self._revoked: dict[int, str] = {}  # the reason for each revoked certificate, by device
         self._suspended: set[int] = set()
         self._samples = samples
 
@@ -29,27 +29,32 @@ class Roster:
 
     @property
     def suspended(self) -> Set[int]:
+        """The devices whose updates do not count until they send their state to an audit."""
         return self._suspended
 
     @property
     def samples(self) -> Mapping[int, int]:
-        """Each device's first claim; empty without weights. A new claim replaces this mapping."""
+        """The first sample count that each device has claimed; empty if updates are unweighted.
+
+        The mapping is never changed in place, so callers may keep it.
+        """
         return self._samples
 
     def departed(self, round: int) -> set[int]:
-        """The banned devices that a server has disconnected by the time it plans a round.
+        """Return the banned devices that a server has disconnected by the time it plans `round`.
 
-        A ban that starts in this round reaches a networked server only after the broadcast.
+        This omits bans that start in `round`, which a server learns of only after the broadcast.
         """
         return {device for device, ban in self._bans.items() if ban.first_round != round}
 
 
 class MutableRoster(Roster):
-    """The coordinator's side of the roster."""
+    """A roster with the methods that change it. Only the coordinator calls them."""
 
     def exclusions(self) -> dict[int, str]:
         """The reason for each excluded device."""
-        return self._revoked | {device: ban.reason for device, ban in self._bans.items()}
+        ban_reasons = {device: ban.reason for device, ban in self._bans.items()}
+        return self._revoked | ban_reasons
 
     def ban(self, device: int, ban: Ban) -> None:
         self._bans[device] = ban
@@ -58,7 +63,7 @@ class MutableRoster(Roster):
     def revoke(self, device: int, reason: str) -> None:
         self._revoked.setdefault(device, reason)
 
-    def readmit(self, device: int) -> None:
+    def lift_revocation(self, device: int) -> None:
         """Lift a revocation. A ban stays."""
         self._revoked.pop(device, None)
 
@@ -69,6 +74,8 @@ class MutableRoster(Roster):
     def reinstate(self, device: int) -> None:
         self._suspended.discard(device)
 
-    def claim(self, samples: Mapping[int, int]) -> None:
-        if not samples.keys() <= self._samples.keys():
+    def add_sample_claims(self, samples: Mapping[int, int]) -> None:
+        """Add the sample counts of new devices. A device cannot change its first claim."""
+        are_all_known = samples.keys() <= self._samples.keys()
+        if not are_all_known:
             self._samples = {**samples, **self._samples}

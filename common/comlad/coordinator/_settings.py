@@ -23,8 +23,8 @@ from comlad.config import (
 )
 from comlad.rng import RandomStream, server_generator
 
-# With partial participation, f is chosen so that a round has more attackers than f with a
-# probability below one in this number.
+# With partial participation, f is chosen so that fewer than one in this many rounds draws more
+# than f attackers.
 _ROUNDS_PER_FAILURE = 10**6
 _DEFAULT_GRACE = 1.5
 # Without [devices] deadline_s, a round is open for at least this long while it awaits a device.
@@ -176,7 +176,7 @@ class Devices(Validated):
 
     @property
     def byzantine_count(self) -> int:
-        """N − H, the number of Byzantine devices."""
+        """The number of Byzantine devices."""
         return len(self.byzantine) if isinstance(self.byzantine, tuple) else self.byzantine
 
     @property
@@ -198,9 +198,12 @@ class Devices(Validated):
 
     @property
     def required_replies(self) -> int:
-        """The quorum. By default an asynchronous round needs at least one honest reply."""
-        if self.quorum is not None or not self.max_staleness:
-            return self.quorum or 0
+        """`quorum` or its default, which is 0 for synchronous rounds."""
+        if self.quorum is not None:
+            return self.quorum
+        if not self.max_staleness:
+            return 0
+        # f + 1 replies include at least one honest reply.
         half = _ceil_divide(self.participants, 2)
         return min(self.tolerated + 1, half)
 
@@ -262,8 +265,8 @@ def draw_participants(
 ) -> tuple[int, ...] | None:
     """Draw the ascending ids of a round's participants; None if all devices participate.
 
-    They are the first connected devices in a random order of all devices, so that the absence of a
-    device that was not drawn does not change the draw.
+    This shuffles all devices and takes the first connected ones. The draw is therefore the same
+    whether or not the remaining devices are connected.
     """
     if devices.per_round is None:
         return None

@@ -10,11 +10,11 @@ from comlad.coordinator._settings import SHORTEST_DEADLINE_S, Devices
 class StartPolicy:
     """Decides when the first round of a server may open.
 
-    A run starts as soon as all devices are connected, or once one of these rules has held:
+    A run starts as soon as all devices are connected. With [devices] quorum, it also starts once
+    that many devices have been connected for 10 s. Without a quorum, a resumed run also starts:
 
-    - for 10 s: [devices] quorum is set, and that many devices are connected;
-    - for 10 s: the run is resumed, and all devices of its checkpoint are connected;
-    - for 60 s: the run is resumed, and at most f of those devices are absent, or one if f is 0.
+    - once all devices that were present at the checkpoint have been connected for 10 s;
+    - once all but max(f, 1) of these devices have been connected for 60 s.
 
     [devices] deadline_s replaces these durations. Each rule has its own timer, so that attackers
     cannot postpone a start by connecting and leaving.
@@ -23,42 +23,48 @@ class StartPolicy:
         was_absent: The devices that were absent at the checkpoint; None for a first start.
     """
 
-    def __init__(self, devices: Devices, was_absent: Set[int] | None) -> None:
-        self._devices = devices
+    def __init__(self, settings: Devices, was_absent: Set[int] | None) -> None:
+        self._settings = settings
         self._was_absent = was_absent
-        self._due: dict[str, float] = {}  # the end of the timer of each rule that holds
+        self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
 
     def starts_at(self, connected: Set[int], excluded: Set[int], now: float) -> float:
-        """The time at which the run starts if nothing changes; infinite if it keeps waiting."""
-        devices = self._devices
+        """Update the timers, and return the start time if nothing changes; it may be infinite."""
+        settings = self._settings
         # Count instead of listing the absent devices, because this runs for every join.
-        absent = devices.count - len(connected) - sum(i not in connected for i in excluded)
-        if not absent:
+        absent_excluded_count = sum(device not in connected for device in excluded)
+        absent_count = settings.count - len(connected) - absent_excluded_count
+        if absent_count == 0:
             return now
 
-        waits_s = {}
-        if devices.quorum is not None and len(connected) >= devices.quorum:
-            waits_s["quorum"] = SHORTEST_DEADLINE_S
-        if self._was_absent is not None and devices.quorum is None:
-            lost = absent - sum(i not in connected for i in self._was_absent - excluded)
-            if not lost:
-                waits_s["all are back"] = SHORTEST_DEADLINE_S
-            if lost <= max(devices.tolerated, 1):
-                waits_s["most are back"] = SILENCE_S
+        default_waits_s = {}
+        if settings.quorum is not None and len(connected) >= settings.quorum:
+            default_waits_s["quorum"] = SHORTEST_DEADLINE_S
+        if self._was_absent is not None and settings.quorum is None:
+            absent_before = self._was_absent - excluded
+            still_absent_count = sum(device not in connected for device in absent_before)
+            newly_absent_count = absent_count - still_absent_count
+            if newly_absent_count == 0:
+                default_waits_s["all are back"] = SHORTEST_DEADLINE_S
+            if newly_absent_count <= max(settings.tolerated, 1):
+                default_waits_s["most are back"] = SILENCE_S
 
-        self._due = {
-            rule: self._due.get(rule, now + (devices.deadline_s or seconds))
-            for rule, seconds in waits_s.items()
-        }
-        return min(self._due.values(), default=math.inf)
+        # A rule keeps its timer for as long as it holds.
+        start_times = {}
+        for rule, default_wait_s in default_waits_s.items():
+            wait_s = settings.deadline_s or default_wait_s
+            start_times[rule] = self._start_times.get(rule, now + wait_s)
+        self._start_times = start_times
+        return min(start_times.values(), default=math.inf)
 
     def advice(self, now: float) -> str:
-        """Say how the wait ends."""
-        if self._due:
-            seconds = max(math.ceil(min(self._due.values()) - now), 1)
+        """Return a sentence for the log that says when the run will start."""
+        if self._start_times:
+            remaining_s = min(self._start_times.values()) - now
+            seconds = max(math.ceil(remaining_s), 1)
             return f"the run starts in at most {seconds} s"
-        if self._devices.quorum is not None:
-            return f"the run starts once {self._devices.quorum} devices are connected"
+        if self._settings.quorum is not None:
+            return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:
             return "a first start waits for all devices, unless [devices] quorum is set"
         return "to resume with fewer devices, set [devices] quorum"

@@ -1,4 +1,4 @@
-"""The policies for slow devices that learn from earlier rounds: grace, excuses and the budget.
+"""Three policies that limit the wait for slow devices, based on the times of earlier rounds.
 
 The server cannot tell a slow link from an attacker. Each policy therefore relies only on times that
 f attackers cannot increase, or gives up on at most f devices.
@@ -14,7 +14,7 @@ from comlad.coordinator._settings import Devices
 from comlad.coordinator._timers import ExponentialBackoff, Pause
 from comlad.coordinator.events import Delayed
 
-# The maximum time for which a straggler is excused, in deadlines.
+# The longest time for which a straggler is excused, as a multiple of the deadline.
 _MAX_EXCUSED_DEADLINES = 64
 # The waiting budget at the start of a run, which absorbs the jitter of its first rounds.
 _FIRST_BUDGET_S = 1.0
@@ -27,7 +27,10 @@ class GracePeriod:
 
     A device that has never replied counts as infinitely slow. Attackers are a minority, so they can
     move the median only between the reply times of honest devices. `seconds` is infinite while the
-    median is unknown, and without a factor.
+    median is unknown.
+
+    Args:
+        factor: The multiple of the median; None turns the grace period off (`seconds` is infinite).
     """
 
     def __init__(self, factor: float | None) -> None:
@@ -45,11 +48,11 @@ class GracePeriod:
         if self._factor is None:
             return
         self._reply_seconds.update(dict.fromkeys(devices, seconds))
-        if self.seconds == math.inf:
+        if self.seconds == math.inf:  # once it is known, the period stays fixed during a round
             self.update()
 
     def update(self) -> None:
-        """Recompute `seconds`. It stays fixed during a round, once it is known."""
+        """Recompute `seconds` from the latest reply times."""
         middle = len(self._asked) // 2
         self.seconds = math.inf
         if self._factor is not None and len(self._reply_seconds) > middle:
@@ -66,38 +69,43 @@ class GracePeriod:
 class Excuses:
     """Excuses a device that has missed a deadline: rounds close without waiting for it.
 
-    An excuse lasts one deadline at first, and twice as long after each repeat. A silent device can
-    therefore at most halve the speed of a run. Its replies are still accepted if they are in time.
+    The first excuse lasts as long as one deadline, and each further miss doubles the duration. A
+    silent device can therefore at most halve the speed of a run. The replies of an excused device
+    are still accepted if they arrive in time.
     """
 
-    def __init__(self, devices: Devices) -> None:
-        self._devices = devices
-        deadline_s = devices.deadline_s or SILENCE_S
+    def __init__(self, settings: Devices) -> None:
+        self._settings = settings
+        deadline_s = settings.deadline_s or SILENCE_S
         self._backoff = ExponentialBackoff[int](deadline_s, _MAX_EXCUSED_DEADLINES * deadline_s)
 
     def deadline_missed(self, devices: Collection[int], now: float) -> None:
         self._backoff.suspend(devices, now)
 
     def is_excused(self, devices: Iterable[int], now: float) -> bool:
-        return self._devices.tolerated > 0 and self._backoff.remaining(devices, now) > 0
+        """Return True if any of these devices is excused. With f = 0, no device ever is."""
+        return self._settings.tolerated > 0 and self._backoff.remaining(devices, now) > 0
 
     def excused(self, connected: set[int], now: float) -> list[int]:
-        """Choose as many of a round's connected devices as it can spare, longest excuse first.
+        """Choose the connected devices that a round does not wait for, longest excuse first.
 
-        More stragglers than that suggest a network problem, so the round waits for the rest.
+        A round can do without f devices, including the absent ones. A larger number of stragglers
+        suggests a network problem, so the round waits for the rest.
         """
         remaining_s = self._backoff.suspended(now)
         if not remaining_s:
             return []
 
-        devices = self._devices
-        spare = devices.tolerated_per_round
-        if devices.quorum is not None:
-            spare = min(spare, devices.participants - devices.quorum)
-        absent = devices.participants - len(connected)
-        stragglers = connected.intersection(remaining_s).difference(devices.always_await)
+        settings = self._settings
+        max_missing = settings.tolerated_per_round
+        if settings.quorum is not None:
+            max_missing = min(max_missing, settings.participants - settings.quorum)
+        absent_count = settings.participants - len(connected)
+        max_excused = max(max_missing - absent_count, 0)
+
+        stragglers = connected.intersection(remaining_s).difference(settings.always_await)
         longest_first = sorted(stragglers, key=lambda device: (-remaining_s[device], device))
-        return longest_first[: max(spare - absent, 0)]
+        return longest_first[:max_excused]
 
     def state(self) -> list[Any]:
         return list(self._backoff.pauses.items())
@@ -109,17 +117,20 @@ class Excuses:
 class DelayAccount:
     """Accounts for the time that rounds spend waiting for their f slowest devices.
 
-    A round is delayed from the moment at which it could close without these devices. The time
-    before that moment is the time that the other devices need. With [devices] wait_budget, the
-    total delay may not exceed that multiple of the total time of the others.
+    The moment at which a round could close without these devices splits its duration in two. The
+    part before is the time of the *others*, and the part after is the *delay*.
+
+    Args:
+        factor: [devices] wait_budget. The total delay may not exceed this multiple of the total
+            time of the others. None means no limit.
     """
 
     def __init__(self, factor: float | None) -> None:
-        self.latest_others_s = 0.0  # in the latest round
+        self.latest_others_s = 0.0  # the time of the others in the latest round
         self._factor = factor
         self._others_s = 0.0
         self._delay_s = 0.0
-        self._delay_by_device = defaultdict[int, float](float)
+        self._delay_by_device: dict[int, float] = defaultdict(float)
         self._reported_s: dict[int, float] = {}  # each device's delay at its last report
 
     def add_others(self, seconds: float) -> None:
@@ -132,18 +143,23 @@ class DelayAccount:
         """The time for which the open round may be delayed; infinite without a budget."""
         if self._factor is None:
             return math.inf
-        return max(_FIRST_BUDGET_S + self._factor * self._others_s - self._delay_s, 0.0)
+        total_budget_s = _FIRST_BUDGET_S + self._factor * self._others_s
+        return max(total_budget_s - self._delay_s, 0.0)
 
     def add_delays(self, seconds: Mapping[int, float]) -> Delayed | None:
-        """Add a round's delay by device; report the devices that cost more than all others.
+        """Add the delay that each device has caused in one round.
 
-        A device is reported again whenever its delay has doubled.
+        Returns:
+            A notice about the devices whose total delay exceeds the total time of the others, or
+            None. A device is reported again only once its delay has doubled.
         """
+        # The round waited for these devices at the same time, so the longest delay counts.
         self._delay_s += max(seconds.values(), default=0.0)
         reported = []
         for device, delay_s in seconds.items():
             self._delay_by_device[device] += delay_s
-            threshold_s = max(_NOTABLE_DELAY_S, self._others_s, 2 * self._reported_s.get(device, 0))
+            last_reported_s = self._reported_s.get(device, 0)
+            threshold_s = max(_NOTABLE_DELAY_S, self._others_s, 2 * last_reported_s)
             if self._delay_by_device[device] >= threshold_s:
                 self._reported_s[device] = self._delay_by_device[device]
                 reported.append(device)
@@ -179,10 +195,10 @@ class DelayAccount:
 class Stragglers:
     """The three policies of this module, for one run."""
 
-    def __init__(self, devices: Devices) -> None:
-        self.grace = GracePeriod(devices.grace_factor)
-        self.excuses = Excuses(devices)
-        self.delays = DelayAccount(devices.wait_budget)
+    def __init__(self, settings: Devices) -> None:
+        self.grace = GracePeriod(settings.grace_factor)
+        self.excuses = Excuses(settings)
+        self.delays = DelayAccount(settings.wait_budget)
 
     def state(self) -> dict[str, Any]:
         """A copy of everything that affects later rounds, as JSON values."""

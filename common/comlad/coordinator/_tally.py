@@ -4,6 +4,9 @@ f is the number of counted updates that the aggregator must assume to be Byzanti
 excluded device is known to be faulty, and lowers f by one. A missing device may be honest, so it
 never lowers f, unless [devices] missing = "fault". A round makes a step only if f updates are a
 minority, and if the aggregator supports that f.
+
+A *shortfall* is a reason why the updates do not suffice. The methods with that name return None if
+their requirement is met.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,9 +29,9 @@ Weigh = Callable[[Mapping[int, int]], Weighting]
 class Tally(NamedTuple):
     """The updates that count in a round."""
 
-    devices: tuple[int, ...]  # ascending; they have an accepted reply or a cached update
-    f: int  # the number of these that may be Byzantine; with weights, their largest total weight
-    weights: NDArray[np.int64] | None = None  # shape (n,); None if updates are unweighted
+    devices: tuple[int, ...]  # the ascending ids that have an accepted reply or a cached update
+    f: int  # the largest number of Byzantine updates, or their largest total weight if weighted
+    weights: NDArray[np.int64] | None = None  # one per device; None if updates are unweighted
 
 
 class TooFew(NamedTuple):
@@ -51,7 +54,11 @@ class _Counts(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TallyPolicy:
-    """Judges cohorts. In every method, `samples` is empty if updates are unweighted."""
+    """Decides whether the updates of a round suffice.
+
+    In every method, `samples` maps device ids to sample counts. It is empty if updates are
+    unweighted, and `weigh` is then None.
+    """
 
     devices: Devices
     aggregator: RoundAggregator
@@ -59,24 +66,26 @@ class TallyPolicy:
 
     def tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
         """Decide which updates of a closing round count, and how many may be Byzantine."""
-        counts = self._count(cohort)
+        counts = self._counts_of(cohort)
         # A round that may not be skipped closes only once it has its quorum. Do not check that
         # again, because a run may be replayed with a different quorum.
-        if self.may_skip(cohort) or self.may_be_held_up(cohort) or not counts.accepted:
-            too_few = self._below_quorum(counts) or self._without_awaited(cohort)
+        is_skippable = self.may_skip(cohort) or self.may_be_held_up(cohort)
+        if is_skippable or counts.accepted == 0:
+            too_few = self._quorum_shortfall(counts) or self._always_await_shortfall(cohort)
             if too_few:
                 return too_few
-        if too_few := self._without_majority(counts):
+        if too_few := self._majority_shortfall(counts):
             return too_few
 
         if samples:
             return self._weighted_tally(cohort, samples)
-        return Tally(tuple(sorted(cohort.counted)), self._f(counts))
+        return Tally(tuple(sorted(cohort.counted)), self._remaining_f(counts))
 
     def shortfall(self, cohort: Cohort, samples: Mapping[int, int]) -> TooFew | None:
         """The reason why a round should wait for more replies; None if it can close."""
-        if len(cohort.accepted) < self.devices.count:  # false in most rounds
-            too_few = self._count_shortfall(self._count(cohort)) or self._without_awaited(cohort)
+        if len(cohort.accepted) < self.devices.count:  # saves the counting in most rounds
+            counts = self._counts_of(cohort)
+            too_few = self._unweighted_shortfall(counts) or self._always_await_shortfall(cohort)
             if too_few:
                 return self._with_cause(too_few, cohort)
         if not samples:
@@ -93,38 +102,41 @@ class TallyPolicy:
         return self.devices.skips_rounds or self.is_declined(cohort)
 
     def is_declined(self, cohort: Cohort) -> bool:
-        """Return True if waiting is futile: all missing devices have declined, or more than f."""
-        declined = len(cohort.with_status(ReplyStatus.DECLINED))
-        if not declined or self.devices.too_few == "stop":
+        """Return True if all missing devices, or more than f devices, have declined the round."""
+        declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
+        if declined_count == 0 or self.devices.too_few == "stop":
             return False
-        return declined == len(cohort.missing) or declined > self.devices.tolerated
+        return declined_count == len(cohort.missing) or declined_count > self.devices.tolerated
 
     def may_be_held_up(self, cohort: Cohort) -> bool:
-        """Return True if a script has declined, and all other missing devices may be attackers.
+        """Return True if a device has declined, and all other missing devices may be attackers.
 
         Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
         forever, or stop the run at this round after every resume.
         """
-        declined = len(cohort.with_status(ReplyStatus.DECLINED))
-        if not declined or self.devices.too_few == "stop":
+        declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
+        if declined_count == 0 or self.devices.too_few == "stop":
             return False
-        return len(cohort.missing) - declined <= self.devices.tolerated
+        silent_count = len(cohort.missing) - declined_count
+        return silent_count <= self.devices.tolerated
 
-    def can_draw(self, available: int, excluded: int) -> bool:
-        """Return True if a sampled round would suffice when all of its participants reply."""
-        drawn = min(available, self.devices.participants)
+    def can_draw(self, available_count: int, excluded_count: int) -> bool:
+        """Return True if a draw from the available devices gives enough updates if all reply."""
+        drawn = min(available_count, self.devices.participants)
         counts = _Counts(
             accepted=drawn,
             rejected=0,
-            excluded=excluded,
-            faulty=excluded,
+            excluded=excluded_count,
+            faulty=excluded_count,
             counted=drawn,
             uncounted=0,
         )
-        return self._count_shortfall(counts) is None
+        return self._unweighted_shortfall(counts) is None
 
-    def _count(self, cohort: Cohort) -> _Counts:
-        uncounted = len(cohort.uncounted - cohort.distrusted) if self.devices.max_staleness else 0
+    def _counts_of(self, cohort: Cohort) -> _Counts:
+        uncounted = 0
+        if self.devices.max_staleness:
+            uncounted = len(cohort.uncounted - cohort.previously_rejected)
         return _Counts(
             accepted=len(cohort.accepted),
             rejected=len(cohort.rejected),
@@ -134,17 +146,17 @@ class TallyPolicy:
             uncounted=uncounted,
         )
 
-    def _f(self, counts: _Counts) -> int:
+    def _remaining_f(self, counts: _Counts) -> int:
         """The number of counted updates that may be Byzantine."""
         devices = self.devices
         left_in_round = devices.tolerated_per_round - counts.rejected
         left_in_run = devices.tolerated - counts.faulty
         f = min(left_in_round, left_in_run)
         if devices.missing == "fault":
-            f -= self._missing(counts)
+            f -= self._missing_count(counts)
         return max(f, 0)
 
-    def _missing(self, counts: _Counts) -> int:
+    def _missing_count(self, counts: _Counts) -> int:
         """The number of devices that should have an update, and are not known to be faulty."""
         if self.devices.max_staleness:
             return counts.uncounted
@@ -152,36 +164,37 @@ class TallyPolicy:
         not_faulty = self.devices.count - counts.faulty
         return min(asked, not_faulty) - counts.counted
 
-    def _count_shortfall(self, counts: _Counts) -> TooFew | None:
+    def _unweighted_shortfall(self, counts: _Counts) -> TooFew | None:
         if counts.accepted == self.devices.participants:
             return None
-        if too_few := self._below_quorum(counts):
+        if too_few := self._quorum_shortfall(counts):
             return too_few
         if self.devices.max_staleness and self.devices.per_round:
             return None  # waiting cannot fill the cache: only later rounds draw different devices
-        if too_few := self._without_majority(counts):
+        if too_few := self._majority_shortfall(counts):
             return too_few
-        if reason := self.aggregator.shortfall(counts.counted, self._f(counts)):
-            return TooFew(f"{self._describe(counts)}: {reason}")
+        f = self._remaining_f(counts)
+        if reason := self.aggregator.shortfall(counts.counted, f):
+            return TooFew(f"{self._describe_replies(counts)}: {reason}")
         return None
 
-    def _below_quorum(self, counts: _Counts) -> TooFew | None:
+    def _quorum_shortfall(self, counts: _Counts) -> TooFew | None:
         if counts.accepted == 0:
-            return TooFew(self._describe(counts))
+            return TooFew(self._describe_replies(counts))
         quorum = min(self.devices.required_replies, self.devices.count - counts.excluded)
         if counts.accepted < quorum:
-            return TooFew(f"{self._describe(counts)}, but the quorum is {quorum}")
+            return TooFew(f"{self._describe_replies(counts)}, but the quorum is {quorum}")
         return None
 
-    def _without_majority(self, counts: _Counts) -> TooFew | None:
+    def _majority_shortfall(self, counts: _Counts) -> TooFew | None:
         devices = self.devices
-        f = self._f(counts)
+        f = self._remaining_f(counts)
         if counts.counted > 2 * f:
             return None
 
         if not devices.max_staleness:
             requirement = f"f = {f} requires {2 * f + 1} for an honest majority"
-            return TooFew(f"{self._describe(counts)}, but {requirement}")
+            return TooFew(f"{self._describe_replies(counts)}, but {requirement}")
 
         problem = f"only {counts.counted} of {devices.count} devices have a cached update"
         reason = f"{problem}, so attackers could be the majority"
@@ -189,34 +202,40 @@ class TallyPolicy:
             reason += "; if this persists, increase [devices] per_round or max_staleness"
         return TooFew(reason)
 
-    def _without_awaited(self, cohort: Cohort) -> TooFew | None:
+    def _always_await_shortfall(self, cohort: Cohort) -> TooFew | None:
         """Require a reply from each device in [devices] always_await, even if it is empty."""
         for device in self.devices.always_await:
             if cohort.status(device) in (ReplyStatus.UNSENT, ReplyStatus.BUSY):
                 return TooFew(f"device {device} has not replied, and is in [devices] always_await")
         return None
 
-    def _describe(self, counts: _Counts) -> str:
+    def _describe_replies(self, counts: _Counts) -> str:
         share = f"{counts.accepted} of {self.devices.participants}"
         if counts.rejected:
             return f"{share} replies were accepted and {counts.rejected} rejected"
         return f"{share} devices replied" if counts.accepted else "no device replied"
 
     def _with_cause(self, too_few: TooFew, cohort: Cohort) -> TooFew:
-        """Add the first rejection, and diagnose divergence if honest replies are not finite."""
+        """Add one device's rejection to the reason, and report divergence if it is the cause."""
         invalid = cohort.with_status(ReplyStatus.REJECTED)
         if not invalid:
             return too_few
 
         device = min(invalid)
         reason = f"{too_few.reason}; device {device}: {cohort.rejected[device]}"
-        attackers = max(self.devices.tolerated, self.devices.byzantine_count)
-        if cohort.round and cohort.not_finite > attackers:
+        max_attackers = max(self.devices.tolerated, self.devices.byzantine_count)
+        honest_update_is_not_finite = cohort.not_finite_count > max_attackers
+        # Round 0 starts from the initial model, so the learning rate cannot be the cause.
+        if cohort.round > 0 and honest_update_is_not_finite:
             return TooFew(f"{reason}; the run diverged: try a smaller learning rate", "diverged")
         return TooFew(reason)
 
     def _weighted_tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
-        """Tally by weight. F refers to all devices, so a missing device does not lower it."""
+        """Tally by weight instead of by count.
+
+        The bound on the Byzantine weight refers to all devices, so a missing device does not lower
+        it, unless [devices] missing = "fault".
+        """
         assert self.weigh is not None
         aggregation = self.aggregator.aggregation
         weighting = self._without_excluded(self.weigh(samples), cohort)
@@ -224,26 +243,26 @@ class TallyPolicy:
             return TooFew(reason)
         weighting = self._of_participants(weighting, cohort)
 
-        faulty = cohort.rejected.keys() | (cohort.distrusted - cohort.accepted)
+        faulty = cohort.rejected.keys() | (cohort.previously_rejected - cohort.accepted)
         if self.devices.missing == "fault":
             faulty |= cohort.uncounted
-        byzantine = weighting.byzantine_weight(faulty)
+        byzantine_weight = weighting.byzantine_weight(faulty)
         counted = tuple(sorted(cohort.counted))
-        total = sum(weighting.weights[device] for device in counted)
+        total_weight = sum(weighting.weights[device] for device in counted)
 
-        if reason := aggregation.weighted_shortfall(total, byzantine):
+        if reason := aggregation.weighted_shortfall(total_weight, byzantine_weight):
             return TooFew(reason)
         # Even an aggregator without an f must not lose its honest majority to an outage.
         had_majority = 2 * weighting.byzantine_weight() < weighting.total
-        if had_majority and 2 * byzantine >= total:
-            return TooFew(
-                f"{byzantine:,} of the {total:,} samples behind these updates may be Byzantine"
-            )
-        return Tally(counted, byzantine, weighting.weights_of(counted))
+        if had_majority and 2 * byzantine_weight >= total_weight:
+            share = f"{byzantine_weight:,} of the {total_weight:,} samples"
+            return TooFew(f"{share} behind these updates may be Byzantine")
+        return Tally(counted, byzantine_weight, weighting.weights_of(counted))
 
     def _without_excluded(self, weighting: Weighting, cohort: Cohort) -> Weighting:
         """Drop the weights of excluded devices, so that a false count does not outlive a ban."""
-        if not cohort.excluded or isinstance(weighting.tolerate, float):
+        tolerates_fraction = isinstance(weighting.tolerate, float)
+        if not cohort.excluded or tolerates_fraction:
             return weighting
         weights = {
             device: weight

@@ -23,7 +23,12 @@ class ProgressTimer:
         self.expires_at = now + silence_s
 
     def advance(self, size: int, now: float, since: float | None = None) -> None:
-        """Credit bytes that arrived between `since` and `now`; `since` revives an expired timer."""
+        """Postpone the expiry for `size` bytes that have just arrived.
+
+        Args:
+            since: The time at which these bytes began to arrive. If the timer had expired by then,
+                the credit counts from `since` instead of from the expiry.
+        """
         start = self.expires_at if since is None else max(self.expires_at, since)
         self.expires_at = min(start + size / self._min_rate, now + self._silence_s)
 
@@ -38,7 +43,7 @@ class Pause(NamedTuple):
 class ExponentialBackoff(Generic[Key]):
     """Imposes pauses on keys such as device ids, doubling from `first_s` up to `longest_s`.
 
-    The duration is reset after `longest_s` without a pause.
+    A key that has not been paused for `longest_s` starts again at `first_s`.
     """
 
     def __init__(self, first_s: float, longest_s: float) -> None:
@@ -49,18 +54,19 @@ class ExponentialBackoff(Generic[Key]):
 
     def suspend(self, keys: Iterable[Key], now: float) -> None:
         """Start a pause for each key. A current pause is not extended."""
-        forgotten = now - self._longest_s
-        if self._pruned_at <= forgotten:  # not in every call, because it visits all keys
-            self.pauses = {key: last for key, last in self.pauses.items() if last.end > forgotten}
+        cutoff = now - self._longest_s  # pauses that ended before this time are forgotten
+        # Pruning visits all keys, so it runs at most once per `longest_s`.
+        if self._pruned_at <= cutoff:
+            self.pauses = {key: pause for key, pause in self.pauses.items() if pause.end > cutoff}
             self._pruned_at = now
 
         for key in keys:
-            last = self.pauses.get(key, Pause())
-            if last.end > now:
+            previous = self.pauses.get(key, Pause())
+            if previous.end > now:
                 continue
             seconds = self._first_s
-            if last.end > forgotten:
-                seconds = min(2 * last.seconds, self._longest_s)
+            if previous.end > cutoff:
+                seconds = min(2 * previous.seconds, self._longest_s)
             self.pauses[key] = Pause(now + seconds, seconds)
 
     def remaining(self, keys: Iterable[Key], now: float) -> float:

@@ -21,8 +21,9 @@ Process = tuple[int, ...]
 class Joined:
     """A process has opened a stream, which replaces any earlier stream of its devices.
 
-    `is_returning` is true if it has proven that it is the process that was sent their last round.
-    `wants_model` is true if it asks for the final model.
+    Attributes:
+        is_returning: The process has proven that it received these devices' last `Round` message.
+        wants_model: The process asks for the final model.
     """
 
     process: Process
@@ -94,7 +95,7 @@ class ReplyLost:
 class Replied:
     """Processes have sent the last message of their reply, which may be empty or too late.
 
-    The verdicts on its updates, `Accepted` or `Rejected`, come first.
+    The driver must first pass the `Accepted` and `Rejected` events for the updates in the reply.
     """
 
     processes: Sequence[Process]
@@ -119,7 +120,7 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Retracted:
-    """These devices were `Accepted` in advance, and their updates will now be validated."""
+    """Undoes an `Accepted` that a simulation sent before it had computed these updates."""
 
     devices: Collection[int]
 
@@ -215,7 +216,7 @@ class Reinstated:
 
 @dataclass(frozen=True, slots=True)
 class Evicted:
-    """A device enters `round`, which may already be open, without its cached update."""
+    """The cached update of a device must not count in `round`, which may already be open."""
 
     device: int
     round: int
@@ -295,7 +296,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class OfferResume:
-    """Offer a process that has just joined to continue its unfinished exchange."""
+    """Tell a process that has just joined that it may continue its interrupted round."""
 
     process: Process
 

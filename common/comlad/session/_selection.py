@@ -1,4 +1,8 @@
-"""Model selection: keep the best model of a run, and decide when to stop early."""
+"""Model selection: keep the best model of a run, and decide when to stop early.
+
+The monitored metric comes from the server's evaluation, or from a *site evaluation*, in which each
+device evaluates the model on its own data.
+"""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -9,14 +13,23 @@ from comlad.runs import SITE_PREFIX, Evaluation, Metrics, RollbackRecord, SiteEv
 
 
 class Best(NamedTuple):
-    """The best model so far, x_t with t = `rounds`."""
+    """The best model so far."""
 
-    rounds: int
-    value: float  # of the metric that selected it
+    rounds: int  # the number of rounds that produced the model
+    value: float  # the model's value of the monitored metric
     model: Vector
     buffers: Vector
     by_device: Mapping[int, float]  # each device's value; empty if the server computed the metric
     expected: frozenset[int] = frozenset()  # the devices that were expected to report
+
+
+class _SavedBest(NamedTuple):
+    """The fields of `Best` that a snapshot saves as a JSON list."""
+
+    rounds: int
+    value: float
+    by_device: list[tuple[int, float]]
+    expected: list[int]
 
 
 class Selection(NamedTuple):
@@ -24,41 +37,47 @@ class Selection(NamedTuple):
 
     settings: Evaluation
     best: Best | None = None
-    unimproved: int = 0  # the number of evaluations since the best model
+    evaluations_since_best: int = 0
 
     @property
     def should_stop(self) -> bool:
         """True if `patience` evaluations in a row have not improved on the best model."""
-        return self.settings.patience is not None and self.unimproved >= self.settings.patience
+        patience = self.settings.patience
+        return patience is not None and self.evaluations_since_best >= patience
 
     def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
         """Forget the best model if it comes from a discarded round."""
         if rollback is None or rollback.restored is None or self.best is None:
             return self
-        if self.best.rounds > rollback.restored:
+        restored_round = rollback.restored
+        if self.best.rounds > restored_round:
             return Selection(self.settings)
         return self
 
-    def after_server(self, state: ServerState, metrics: Metrics) -> "Selection":
+    def after_server_evaluation(self, state: ServerState, metrics: Metrics) -> "Selection":
         """Consider a model that the server has evaluated."""
         name = self.settings.monitored
         if name is None or name not in metrics:
             return self
         value = metrics[name]
         if value is None:  # not finite
-            return self._replace(unimproved=self.unimproved + 1)
+            return self._replace(evaluations_since_best=self.evaluations_since_best + 1)
 
         candidate = Best(
             rounds=state.round, value=value, model=state.model, buffers=state.buffers, by_device={}
         )
         return self._consider(candidate)
 
-    def after_sites(self, state: ServerState | RoundPlan, sites: SiteEvaluation) -> "Selection":
+    def after_site_evaluation(
+        self, state: ServerState | RoundPlan, sites: SiteEvaluation
+    ) -> "Selection":
         """Consider a model that devices have evaluated.
 
-        Attackers can move a combined value within the range of the honest reports, which is often
-        much wider than one round's progress. Models are therefore compared by the trimmed mean of
-        each device's change: a model wins if all honest devices prefer it, and loses if none does.
+        Attackers can shift the trimmed mean of the reports to anywhere between the lowest and the
+        highest honest report. That range is often much wider than one round's progress. This method
+        therefore computes how much each device's metric has changed since the best model, and takes
+        the trimmed mean of these changes. The new model wins if it is better on all honest devices,
+        and loses if it is better on none.
         """
         monitored = self.settings.monitored
         if monitored is None or not monitored.startswith(SITE_PREFIX):
@@ -67,8 +86,8 @@ class Selection(NamedTuple):
         values = {
             device: metrics[name] for device, metrics in sites.reports.items() if name in metrics
         }
-        value = sites.mean(values, sites.expected)
-        if value is None:
+        trimmed_mean = sites.mean(values, expected=sites.expected)
+        if trimmed_mean is None:  # too few devices have reported
             return self
 
         best = self.best
@@ -81,11 +100,13 @@ class Selection(NamedTuple):
                 for device in values
                 if device in best.by_device
             }
-            change = sites.mean(changes, sites.expected & best.expected)
+            # This is None if too few devices have evaluated both models. `_consider` then has to
+            # compare the two trimmed means, although attackers have more influence on them.
+            change = sites.mean(changes, expected=sites.expected & best.expected)
 
         candidate = Best(
             rounds=state.round,
-            value=value,
+            value=trimmed_mean,
             model=state.model,
             buffers=state.buffers,
             by_device=values,
@@ -98,11 +119,12 @@ class Selection(NamedTuple):
         if self.best is not None:
             if change is None:
                 change = candidate.value - self.best.value
-            improvement = change if self.settings.maximize else -change
+            higher_is_better = bool(self.settings.maximize)
+            improvement = change if higher_is_better else -change
             min_improvement = self.settings.min_delta or 0
             if improvement <= min_improvement:
-                return self._replace(unimproved=self.unimproved + 1)
-        return self._replace(best=candidate, unimproved=0)
+                return self._replace(evaluations_since_best=self.evaluations_since_best + 1)
+        return self._replace(best=candidate, evaluations_since_best=0)
 
     def summary(self) -> dict[str, Any]:
         """The key `best` of summary.json; empty if there is no best model."""
@@ -117,26 +139,34 @@ class Selection(NamedTuple):
         best = self.best
         if best is None:
             return HookState({}, {})
-        values = (best.rounds, best.value, list(best.by_device.items()), sorted(best.expected))
-        saved = {"goal": self._goal, "stale": self.unimproved, "best": values}
-        return HookState(saved, {"model": best.model, "buffers": best.buffers})
+        saved_best = _SavedBest(
+            rounds=best.rounds,
+            value=best.value,
+            by_device=list(best.by_device.items()),
+            expected=sorted(best.expected),
+        )
+        values = {"goal": self._criterion, "stale": self.evaluations_since_best, "best": saved_best}
+        return HookState(values, arrays={"model": best.model, "buffers": best.buffers})
 
     def restored(self, saved: HookState | None) -> "Selection":
-        """Continue from a result of `state`, unless the run now selects by a different metric."""
-        if saved is None or saved.values.get("goal") != self._goal:
+        """Return the saved selection, unless the run now selects by a different criterion."""
+        if saved is None or saved.values.get("goal") != self._criterion:
             return self
-        rounds, value, by_device, expected = saved.values["best"]
+        saved_best = _SavedBest(*saved.values["best"])
         best = Best(
-            rounds=rounds,
-            value=value,
+            rounds=saved_best.rounds,
+            value=saved_best.value,
             model=saved.arrays["model"],
             buffers=saved.arrays["buffers"],
-            by_device=dict(by_device),
-            expected=frozenset(expected),
+            by_device=dict(saved_best.by_device),
+            expected=frozenset(saved_best.expected),
         )
-        return self._replace(best=best, unimproved=saved.values["stale"])
+        return self._replace(best=best, evaluations_since_best=saved.values["stale"])
 
     @property
-    def _goal(self) -> list[object]:
-        """The settings that must be unchanged for a saved best model to stay comparable."""
+    def _criterion(self) -> list[object]:
+        """The settings that must be unchanged for a saved best model to stay comparable.
+
+        `minimize` and `maximize` each hold the name of a metric, or None.
+        """
         return [self.settings.minimize, self.settings.maximize, self.settings.samples]

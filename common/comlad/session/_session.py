@@ -196,7 +196,9 @@ class Session:
         """Switch, before the first round, to a job that differs only in how it evaluates."""
         self._initial = job.evaluate(self.state.model, buffers=self.state.buffers)
         self._job = job
-        self._selection = Selection(job.evaluation).after_server(self.state, self._initial)
+        self._selection = Selection(job.evaluation).after_server_evaluation(
+            self.state, self._initial
+        )
         self._latest = self._capture(self.state, self.coordinator.roster.samples)
         self._recorded = self._latest
 
@@ -257,7 +259,7 @@ class Session:
         sites = None
         if opened.reports:
             sites = self._round_evaluation(opened)
-            self._selection = self._selection.after_sites(opened.plan, sites)
+            self._selection = self._selection.after_site_evaluation(opened.plan, sites)
         return ClosedRound(
             opened,
             self.state,
@@ -279,7 +281,7 @@ class Session:
             state.round, reports, asked=range(devices.count), missing=missing, f=devices.tolerated
         )
         self.totals.add_reports(state.round, reports, sites.combined())
-        selection = self._selection.after_sites(state, sites)
+        selection = self._selection.after_site_evaluation(state, sites)
         self._recorded = self._recorded._replace(selection=selection)
 
     def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
@@ -401,7 +403,7 @@ class Session:
 
         if evaluated is not None and self._job.evaluation.monitored in record.metrics:
             selection = self._selection.after_rollback(record.participation.rollback)
-            self._selection = selection.after_server(evaluated, record.metrics)
+            self._selection = selection.after_server_evaluation(evaluated, record.metrics)
             self._latest = self._latest._replace(selection=self._selection)
         if self._latest.state.round == record.round + 1:
             self._recorded = self._latest

@@ -346,7 +346,7 @@ class TestTooFewReplies:
 
         driver.reply(2)
 
-        assert not any(exchange.is_overdue for exchange in driver.coordinator.owed.values())
+        assert not any(exchange.has_timed_out for exchange in driver.coordinator.owed.values())
         assert driver.proceeds_at() == 120
 
     @pytest.mark.parametrize(

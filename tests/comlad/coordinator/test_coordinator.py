@@ -333,10 +333,10 @@ def test_a_restored_exchange_keeps_its_progress() -> None:
     driver.restart()
 
     after = driver.coordinator.owed[(4,)]
-    assert after.awaited_until == before.awaited_until == 40
+    assert after.reconnect_deadline == before.reconnect_deadline == 40
     assert (after.progress.working_at, after.progress.transferred_at) == (20, 20)
     for median_s in (0, math.inf):
-        assert after.expires_at(median_s) == before.expires_at(median_s)
+        assert after.times_out_at(median_s) == before.times_out_at(median_s)
 
 
 def test_keeps_the_last_time_for_an_event_without_one() -> None:

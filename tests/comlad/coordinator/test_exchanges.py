@@ -8,16 +8,16 @@ from comlad.coordinator._exchanges import Progress
 from comlad.coordinator.events import Transfer
 
 
-def measured(*byte_counts: int, sharing: int = 1, max_bytes: int = 10**6) -> Progress:
+def measured(*byte_counts: int, sharing_count: int = 1, max_bytes: int = 10**6) -> Progress:
     """A process that began at time 0, whose byte count is measured each second from 50 s on."""
     progress = Progress(now=0.0, min_rate=100.0)
     for second, total_bytes in enumerate(byte_counts, start=50):
-        progress.measure(Transfer(total_bytes, max_bytes), second, sharing)
+        progress.credit_transfer(Transfer(total_bytes, max_bytes), second, sharing_count)
     return progress
 
 
 @pytest.mark.parametrize(
-    ("byte_counts", "sharing", "expires_at", "transferred_at"),
+    ("byte_counts", "sharing_count", "expires_at", "transferred_at"),
     [
         ((700,), 1, 60, None),  # these bytes may belong to an earlier round
         ((700, 700), 1, 60, None),
@@ -30,25 +30,28 @@ def measured(*byte_counts: int, sharing: int = 1, max_bytes: int = 10**6) -> Pro
     ],
 )
 def test_credits_the_growth_of_a_byte_count(
-    byte_counts: tuple[int, ...], sharing: int, expires_at: float, transferred_at: float | None
+    byte_counts: tuple[int, ...],
+    sharing_count: int,
+    expires_at: float,
+    transferred_at: float | None,
 ) -> None:
-    progress = measured(*byte_counts, sharing=sharing)
+    progress = measured(*byte_counts, sharing_count=sharing_count)
 
-    assert progress.expires_at(math.inf) == pytest.approx(expires_at)
+    assert progress.times_out_at(math.inf) == pytest.approx(expires_at)
     assert progress.transferred_at == transferred_at
 
 
 def test_credits_no_more_bytes_than_the_exchange_needs() -> None:
     progress = measured(0, 200, 400, 600, max_bytes=300)
 
-    assert (progress.expires_at(math.inf), progress.transferred_at) == (63, 52)
+    assert (progress.times_out_at(math.inf), progress.transferred_at) == (63, 52)
 
 
 @pytest.mark.parametrize(("median_s", "expires_at"), [(math.inf, 110), (5, 110), (2, 80), (0, 60)])
 def test_credits_computation_up_to_ten_times_the_median(median_s: float, expires_at: float) -> None:
     progress = Progress(now=0.0, min_rate=100.0)
 
-    progress.work(20.0)
-    progress.work(50.0)
+    progress.credit_computation(20.0)
+    progress.credit_computation(50.0)
 
-    assert progress.expires_at(median_s) == expires_at
+    assert progress.times_out_at(median_s) == expires_at

@@ -179,7 +179,11 @@ class TestBatches:
             assert isinstance(error, MessageError)
             replies.reject(batch[position][0], error)
         cohort = replies.cohort
-        assert (sorted(cohort.rejected), cohort.missing, cohort.not_finite) == ([1, 2, 3], {6}, 1)
+        assert (sorted(cohort.rejected), cohort.missing, cohort.not_finite_count) == (
+            [1, 2, 3],
+            {6},
+            1,
+        )
         assert [device for device, _ in replies.stray] == [4, 1, 7]
         assert first_values(replies) == {0: 2, 4: 4, 5: 5}
 

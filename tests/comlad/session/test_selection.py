@@ -33,7 +33,7 @@ def test_an_attacker_can_neither_force_nor_block_the_stop(attack: Attack) -> Non
         # The sites differ by much more than they improve; all of them peak after 6 rounds.
         reports = {i: {"dice": 0.2 * i - abs(t - 6) / 1000} for i in range(4)}
         sites = SiteEvaluation({**reports, 4: attack(t)}, frozenset(range(5)), 1)
-        selection = selection.after_sites(ServerState(t, MODEL), sites)
+        selection = selection.after_site_evaluation(ServerState(t, MODEL), sites)
         t = t + 1
 
     assert selection.best is not None
@@ -45,7 +45,7 @@ def test_counts_evaluations_that_improve_too_little_or_are_not_finite() -> None:
 
     for t, value in enumerate([1.0, 0.95, 0.8, 0.75, None, 0.8]):
         assert not selection.should_stop
-        selection = selection.after_server(ServerState(t, MODEL), {"a": value})
+        selection = selection.after_server_evaluation(ServerState(t, MODEL), {"a": value})
 
     assert selection.should_stop
     assert selection.summary() == {"best": {"metric": "a", "value": 0.8, "rounds": 2}}
@@ -53,7 +53,9 @@ def test_counts_evaluations_that_improve_too_little_or_are_not_finite() -> None:
 
 def test_forgets_a_saved_model_that_a_different_metric_selected() -> None:
     saved = (
-        Selection(Evaluation(minimize="a")).after_server(ServerState(1, MODEL), {"a": 1.0}).state()
+        Selection(Evaluation(minimize="a"))
+        .after_server_evaluation(ServerState(1, MODEL), {"a": 1.0})
+        .state()
     )
 
     assert Selection(Evaluation(minimize="a", patience=2)).restored(saved).best is not None
