@@ -260,7 +260,9 @@ def run_inprocess(
 
         def save_checkpoint(at_the_end: bool = False) -> None:
             # The run may have ended in the middle of a round, or before the round was written.
-            is_between_rounds = session.is_resumable and simulation.recorded == results.rounds
+            is_between_rounds = (
+                session.is_resumable and simulation.recorded_round_count == results.rounds
+            )
             if checkpoints is None or not is_between_rounds:
                 return
             if not checkpoints.due(results.rounds, at_the_end):

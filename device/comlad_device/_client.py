@@ -269,7 +269,7 @@ class Client:
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
         """Compute and send the reply to one round."""
-        group = joined.group.of_slots(assignment.slots)
+        group = joined.group.select_slots(assignment.slots)
         states = await self._states_before(stream, group, assignment)
         if states is None:
             self._pending.start(assignment, Computed)  # an empty reply asks for the next round

@@ -62,8 +62,8 @@ class Recorder:
         closed, reply_seconds, close_seconds = self.closed
         self.closed = None
 
-        is_evaluated = self._session.is_evaluated(closed)
-        if self._evaluation is not None and (is_evaluated or self._evaluation.done()):
+        is_evaluation_due = self._session.is_evaluation_due(closed)
+        if self._evaluation is not None and (is_evaluation_due or self._evaluation.done()):
             await self._finish_evaluation()
         if not self._session.is_resumable:  # the run has diverged
             return
@@ -77,7 +77,7 @@ class Recorder:
 
         if self._evaluation is not None:
             self._waiting.append(record)
-        elif not is_evaluated:
+        elif not is_evaluation_due:
             self._write([record])
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))

@@ -33,7 +33,7 @@ def test_shares_the_budget_among_devices_and_subsets(
     settings: list[str], devices: int, steps: int
 ) -> None:
     prepared = small("devices.byzantine=0", "coding.load=1", "local.steps=8", *settings)
-    group = prepared.device_group().of_slots(range(devices))
+    group = prepared.device_group().select_slots(range(devices))
     assignment = first_plan(prepared).assignment_for(group.devices)
     clock = count().__next__  # it is read once per step, which therefore takes one second
 

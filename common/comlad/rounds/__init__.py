@@ -22,8 +22,8 @@ from comlad.rounds._attacker import (
     default_target,
     device_group,
     is_omniscient,
-    overheard,
     with_cache_view,
+    with_recorded_updates,
 )
 from comlad.rounds._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
 from comlad.rounds._devices import (
@@ -98,7 +98,6 @@ __all__ = [
     "device_group",
     "device_messages",
     "is_omniscient",
-    "overheard",
     "plan_from_arrays",
     "plan_round",
     "plan_to_arrays",
@@ -107,4 +106,5 @@ __all__ = [
     "run_devices",
     "states_after_round",
     "with_cache_view",
+    "with_recorded_updates",
 ]

@@ -88,7 +88,7 @@ def is_omniscient(group: DeviceGroup) -> bool:
     return isinstance(group.attacker, _Attacker) and group.attacker.is_omniscient
 
 
-def overheard(group: DeviceGroup) -> DeviceGroup:
+def with_recorded_updates(group: DeviceGroup) -> DeviceGroup:
     """Make the honest devices of an attacked group keep their updates for `with_cache_view`."""
     target = cast("_Attacker", group.attacker).target
 
@@ -103,7 +103,7 @@ def with_cache_view(
 ) -> DeviceGroup:
     """Show a group's omniscient attack the cached updates instead of this round's honest updates.
 
-    `states` are those of the `overheard` devices after their cached updates. `staleness` has an
+    `states` are those of the `with_recorded_updates` devices after their cached updates. `staleness` has an
     entry for each honest cached update, in ascending order of device id.
     """
     devices = [device for device in staleness if _OVERHEARD in states.get(device, NO_STATE).attack]

@@ -63,7 +63,7 @@ class DeviceGroup:
     keys: tuple[bytes, ...]
     attacker: Callable[["DeviceGroup", Assignment, DeviceStates], Interceptor] = lambda *_: _HONEST
 
-    def of_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
+    def select_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
         """The group of the devices in some slots; None selects all."""
         if slots is None:
             return self

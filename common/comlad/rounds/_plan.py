@@ -115,11 +115,11 @@ class Assignment:
             return [False] * len(self.tasks)
         return [not accepted.next_round for accepted in self.last_accepted]
 
-    def with_steps(self, counts: Sequence[int], most: int) -> "Assignment":
-        """Give each row's device a fixed number of local steps, where 0 means all `most`."""
+    def with_steps(self, counts: Sequence[int], full_steps: int) -> "Assignment":
+        """Fix the number of local steps of each row's device. A count of 0 means `full_steps`."""
         if not any(counts):
             return self
-        return replace(self, steps=[range(count or most) for count in counts])
+        return replace(self, steps=[range(count or full_steps) for count in counts])
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -96,7 +96,7 @@ class Replies:
                 elif self._is_ignored(device):
                     self._ignored.add(device)
                 else:
-                    raise self.not_expected(device)
+                    raise self.unexpected_reply_error(device)
             except Exception as error:
                 errors[position] = error
 
@@ -121,7 +121,7 @@ class Replies:
         else:
             self.coordinator.handle(events.Rejected(device, str(error), error.code))
 
-    def not_expected(self, device: int) -> MessageError:
+    def unexpected_reply_error(self, device: int) -> MessageError:
         """The error for a device that has already replied, or does not participate."""
         if device in self.cohort.devices:
             reason = f"device {device} has already replied in this round; its first reply counts"

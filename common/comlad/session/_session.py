@@ -319,12 +319,12 @@ class Session:
         separately instead, so that further rounds can close during an evaluation.
         """
         record = self.new_record(closed, seconds, simulated_seconds)
-        if self.is_evaluated(closed):
+        if self.is_evaluation_due(closed):
             evaluate = self.evaluation(closed)
             record = replace(record, metrics=evaluate())
         return self.add(record)
 
-    def is_evaluated(self, closed: ClosedRound) -> bool:
+    def is_evaluation_due(self, closed: ClosedRound) -> bool:
         """Return True if the model after this round is due for evaluation."""
         rounds = closed.state.round
         is_last = rounds == self.rounds or self._stops_early
@@ -335,7 +335,7 @@ class Session:
         """Return True if this round must be recorded before the next one opens."""
         evaluation = self._job.evaluation
         stops_by_server = evaluation.patience is not None and evaluation.monitored in self._initial
-        return stops_by_server and self.is_evaluated(closed)
+        return stops_by_server and self.is_evaluation_due(closed)
 
     def new_record(
         self, closed: ClosedRound, seconds: float, now: float | None = None
@@ -429,7 +429,7 @@ class Session:
         hooks = dict(recorded.hooks)
         if recorded.selection.best is not None:
             hooks["selection"] = recorded.selection.state()
-        return Snapshot.of(
+        return Snapshot.from_states(
             state=recorded.state,
             samples=recorded.samples,
             hooks=hooks,

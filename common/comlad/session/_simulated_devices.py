@@ -110,14 +110,14 @@ class SimulatedDevices:
         Returns the states of all devices after these replies. The caller adds them to `after`.
         """
         assignment = plan.assignment_for(group.devices)
-        group = group.of_slots(assignment.slots)
+        group = group.select_slots(assignment.slots)
         if not group.devices:
             return before
         local = group.method.local
         steps = self.local_steps(plan.round)
         if steps:
             counts = [steps.get(device, 0) for device in group.devices]
-            assignment = assignment.with_steps(counts, most=local.settings.steps)
+            assignment = assignment.with_steps(counts, full_steps=local.settings.steps)
 
         payloads, after = device_messages(group, assignment, before)
         self.observe(assignment, payloads)

@@ -14,8 +14,8 @@ from comlad.rounds import (
     DeviceStates,
     RoundPlan,
     ServerState,
-    overheard,
     with_cache_view,
+    with_recorded_updates,
 )
 from comlad.runs import Participation
 from comlad.session._rounds import OpenRound
@@ -78,7 +78,7 @@ class SimulatedCachedUpdates(SimulatedUpdates):
     def send(self, recipients: set[int]) -> None:
         devices = self._devices
         for plan in self._plans(recipients - devices.omniscient):
-            group = overheard(devices.group) if self._cache_attackers else devices.group
+            group = with_recorded_updates(devices.group) if self._cache_attackers else devices.group
             self._compute(group, plan, devices.states)
 
         remote_attackers = (recipients & devices.omniscient) - self._cache_attackers

@@ -88,7 +88,7 @@ class Simulation:
 
         if snapshot is not None:
             self._restore_transit(snapshot)
-        self.recorded: int | None  # the number of recorded rounds; None while one is being recorded
+        self.recorded_round_count: int | None  # None while a round is being recorded
         self._mark_recorded()
 
     def run_round(self) -> ClosedRound:
@@ -133,7 +133,7 @@ class Simulation:
 
     def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
         """Record the round that `run_round` returned, and evaluate the model if that is due."""
-        self.recorded = None
+        self.recorded_round_count = None
         record = self.session.record(closed, seconds, self.arrivals.now)
         self._mark_recorded()
         return record
@@ -159,7 +159,7 @@ class Simulation:
 
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""
-        assert self.recorded is not None
+        assert self.recorded_round_count is not None
         snapshot = self.session.snapshot(self._recorded_states)
         plans, clock, delta_bases = self._recorded_transit
         return snapshot.with_transit(plans, clock, delta_bases)
@@ -217,7 +217,7 @@ class Simulation:
             clock["models"] = list(self._models.items())
             bases = session.state.sent, session.delta_base
         self._recorded_transit = session.plans, clock, bases
-        self.recorded = session.state.round
+        self.recorded_round_count = session.state.round
 
     def _restore_transit(self, snapshot: Snapshot) -> None:
         """Continue the exchanges that were in progress when a simulation was saved."""
@@ -245,7 +245,7 @@ class Simulation:
         # Banned honest devices are still computed, because an omniscient attacker simulates them.
         idle = devices.attackers.difference(*self._processes)
         slots = [slot for slot, device in enumerate(devices.group.devices) if device not in idle]
-        devices.group = devices.group.of_slots(slots)
+        devices.group = devices.group.select_slots(slots)
 
 
 def _known_model(job: Job, session: Session) -> int | None:

@@ -58,7 +58,7 @@ class Snapshot:
     summary: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
-    def of(
+    def from_states(
         cls,
         state: ServerState,
         samples: Mapping[int, int],

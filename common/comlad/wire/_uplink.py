@@ -156,7 +156,7 @@ class Inbox:
         is_first = chunk.plan_id == plan_id and chunk.offset == 0
         if is_first and self.replies.cohort.all_replied(stream):
             self.uploads.fail(stream)  # refuse a second reply before memory is reserved for it
-            raise self.replies.not_expected(stream[0])
+            raise self.replies.unexpected_reply_error(stream[0])
 
         whole = self.uploads.add(stream, chunk, plan_id=plan_id, max_bytes=bound)
         if whole is None:

@@ -30,9 +30,9 @@ from comlad.rounds import (
     byzantine_devices,
     device_messages,
     is_omniscient,
-    overheard,
     plan_round,
     with_cache_view,
+    with_recorded_updates,
 )
 from comlad.runs import model_sha256
 from comlad.wire import Broadcast, reply_size
@@ -247,9 +247,11 @@ class _AsynchronousDevices:
             staleness = {peer: state.round - self._rounds[peer] for peer in sorted(self._rounds)}
             group = with_cache_view(group, self._states, staleness)
         elif is_omniscient(group):
-            group = overheard(group)
+            group = with_recorded_updates(group)
         assignment = plan.assignment_for([device])
-        payloads, new_states = device_messages(group.of_slots([device]), assignment, self._states)
+        payloads, new_states = device_messages(
+            group.select_slots([device]), assignment, self._states
+        )
         payload = payloads[0]
 
         vector = None

@@ -374,7 +374,7 @@ def test_gradients_for_omniscient_attacks_are_computed_once_per_process() -> Non
 
     plan = first_plan(prepared)
     group = custom_group(prepared, IPM, objective=Counting())
-    device_messages(group.of_slots((2, 3)), plan.assignment_for((2, 3)), {})
+    device_messages(group.select_slots((2, 3)), plan.assignment_for((2, 3)), {})
     assert len(calls) == 2  # for its own devices, and for the honest ones
     calls.clear()
 

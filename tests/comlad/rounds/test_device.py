@@ -252,7 +252,7 @@ def test_reject_an_attack_whose_values_differ_from_its_bytes() -> None:
 
 def only(prepared: PreparedRun, *devices: int) -> DeviceGroup:
     """The process of these devices."""
-    return prepared.device_group().of_slots(devices)
+    return prepared.device_group().select_slots(devices)
 
 
 def same(one: Payload | None, other: Payload | None) -> bool:

@@ -66,7 +66,7 @@ def test_an_attacker_alone_simulates_error_feedback_into_the_model() -> None:
     )
 
     def attacks(slots: list[int]) -> list[bytes]:
-        group = prepared.device_group().of_slots(slots)
+        group = prepared.device_group().select_slots(slots)
         sent = []
         states: DeviceStates = {}
         for round in range(3):

@@ -99,7 +99,7 @@ class Process:
         (assignment,) = [self.decoder.decode(message) for message, _ in sent]
         assert isinstance(assignment, Assignment)
         self.model_id = opened.broadcast.model_id
-        asked = self.group.of_slots(assignment.slots)
+        asked = self.group.select_slots(assignment.slots)
         before, _ = self.history.states_before(assignment, asked.devices, asked.method.state)
         payloads, after = device_messages(asked, assignment, before)
         self.history.add(assignment, asked.devices, asked.method.state, before, after)

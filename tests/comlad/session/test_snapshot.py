@@ -118,7 +118,7 @@ def test_has_all_parts_of_the_state() -> None:
         7: DeviceState({}, {"direction": np.ones(2)}),
     }
 
-    snapshot = through_a_file(Snapshot.of(state, {3: 40}, {}, {}, devices))
+    snapshot = through_a_file(Snapshot.from_states(state, {3: 40}, {}, {}, devices))
 
     found = snapshot.server_state(small().method)
     found_devices = snapshot.device_states()

@@ -73,7 +73,7 @@ class Process:
 
     @cached_property
     def group(self) -> DeviceGroup:
-        return self.prepared.device_group().of_slots([self.device])
+        return self.prepared.device_group().select_slots([self.device])
 
     def states_before(
         self, plan: RoundPlan, server_states: Mapping[int, StateVectors]
@@ -220,7 +220,7 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
     for _ in range(10):
         cluster.round(lose=0.2)
     snapshot = Simulation(prepared).snapshot()
-    snapshot = Snapshot.of(cluster.state, {}, {}, snapshot.summary, {})
+    snapshot = Snapshot.from_states(cluster.state, {}, {}, snapshot.summary, {})
 
     simulation = Simulation(prepared, snapshot=snapshot)
     restarted = Cluster(prepared, snapshot.server_state(prepared.method))
