@@ -84,7 +84,7 @@ class RoundAudit:
         requests = [case.next_request() for case in self.pending]
         return [request for request in requests if request is not None]
 
-    def work(self) -> Iterator[Work]:
+    def verification_work(self) -> Iterator[Work]:
         """Fetch states and verify replies until no reply is pending."""
         while self.pending or self.lookbacks:
             fetch = FetchStates(self.wanted_states())
@@ -144,7 +144,7 @@ class Auditor(RoundHook):
         rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
             failed audit near the end extends the run.
         start: The server's state before the first round of this process.
-        saved: The result of `state` in a checkpoint; None for a new run.
+        saved: This hook's state from a checkpoint; None for a new run.
 
     Attributes:
         replies: The replies of the open round.
@@ -310,13 +310,13 @@ class Auditor(RoundHook):
         self._has_closed_round = True
 
     def wanted_states(self) -> list[StateRequest]:
-        fresh = self.audit.wanted_states() if self._has_closed_round else []
-        return [*fresh, *self.debts.wanted_states()]
+        audit_requests = self.audit.wanted_states() if self._has_closed_round else []
+        return [*audit_requests, *self.debts.wanted_states()]
 
     def work_after_close(self) -> Iterator[Work]:
         """Complete the audits of the closed round, apply their findings, and set their record."""
         audit = self.audit
-        yield from audit.work()
+        yield from audit.verification_work()
         if self._replayed is not None:
             self.apply_findings(self._replayed.findings)
             model, replies = audit.digests()
@@ -434,8 +434,9 @@ class Auditor(RoundHook):
                 audit.verdicts[device] = debt.case, debt.verdict
                 self.debts.close(device)
         self._add_wrong_replies(audit)
-        own_bans = [finding for finding in self.findings[self._recorded_count :] if finding.is_ban]
-        for finding in own_bans:
+        new_findings = self.findings[self._recorded_count :]
+        new_bans = [finding for finding in new_findings if finding.is_ban]
+        for finding in new_bans:
             self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
         self._add_debts(audit)
 
@@ -466,8 +467,8 @@ class Auditor(RoundHook):
 
     def _strike(self, device: int, round: int, reason: str) -> None:
         """Record a wrong reply, which bans the device if it reaches [audit] strikes."""
-        own = [finding for finding in self.findings if finding.device == device]
-        strike_rounds = [finding.round for finding in own if finding.kind == "wrong"]
+        device_findings = [finding for finding in self.findings if finding.device == device]
+        strike_rounds = [finding.round for finding in device_findings if finding.kind == "wrong"]
         is_repeated_round = round in strike_rounds  # after a restart of the server
         if is_repeated_round:
             return

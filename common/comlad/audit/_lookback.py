@@ -2,24 +2,35 @@
 
 A device can forge its private state once, for example its momentum. Every later reply is then
 harmful, but passes its audit because it follows from the forged state. The server therefore
-recomputes all of a suspicious device's replies from the rollback history, which needs no upload.
+recomputes all of a suspicious device's replies from the rollback history. Unlike an ordinary audit,
+this does not require the device to upload its state.
 
-A device is suspicious if its reply is far from the aggregate, or if the previous round found a
-fault without banning it: a device must not escape by withholding its state. A device is banned only
-if a recomputed reply differs. A later lookback continues where the previous one ended.
+A device is suspicious if its reply is far from the aggregate. It is also suspicious if an audit
+suspended or warned it in the previous round; otherwise, it could escape by withholding its state.
+A device is banned only if a recomputed reply differs. A later lookback continues where the previous
+one ended.
 """
 
 from collections.abc import Mapping
 from functools import partial
 from statistics import median
+from typing import NamedTuple
 
 from comlad.audit._auditor import Auditor
 from comlad.audit._comparison import has_same_arithmetic
 from comlad.audit._rollback import HonestStates, Rollback
 from comlad.rounds import Arithmetic, HookState, RoundHook, ServerState, describe_build
 
-# Saved instead of the server's build after an upgrade. It equals no build, so lookbacks stay off.
+# A build is a description of the numerical software; see `describe_build`. After an upgrade, the
+# checkpoints contain this value instead. It differs from every real build, so lookbacks stay off.
 _MIXED_BUILDS = "mixed"
+
+
+class _VerifiedPrefix(NamedTuple):
+    """The part of the history in which a device's replies are known to be correct."""
+
+    length: int
+    honest_states: HonestStates  # the states that an honest device can have after that part
 
 
 class Lookback(RoundHook):
@@ -30,7 +41,7 @@ class Lookback(RoundHook):
     Args:
         auditor: The run's auditor. It must precede this hook in the list of hooks.
         rollback: The hook that keeps the history.
-        saved: The result of `state` in a checkpoint; None for a new run.
+        saved: This hook's state from a checkpoint; None for a new run.
     """
 
     name = "lookback"
@@ -40,21 +51,26 @@ class Lookback(RoundHook):
         self._rollback = rollback
         build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        earlier = Arithmetic(build=saved.values["build"] if saved else build)
-        self._is_enabled = has_same_arithmetic(auditor.method, earlier, build)
+        saved_build = build if saved is None else saved.values["build"]
+        saved_arithmetic = Arithmetic(build=saved_build)
+        self._is_enabled = has_same_arithmetic(auditor.method, saved_arithmetic, build)
         self._build = build if self._is_enabled else _MIXED_BUILDS
-        # Maps a device id to the history position at which its next lookback starts, together
-        # with the states that an honest device can have at that position.
-        self._verified: dict[int, tuple[int, HonestStates]] = {}
+        self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
     def closing(self) -> bool:
         """Return True if distances are needed to find outliers."""
         return self._is_enabled
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
-        """Add a lookback for each suspicious device to the auditor's audit of this round."""
-        may_have_rolled_back = self._rollback.last_search is not None
-        if may_have_rolled_back:  # the history may be shorter, and this round discarded
+        """Add a lookback for each suspicious device to the auditor's audit of this round.
+
+        Args:
+            state: Unused.
+            distances: The Euclidean distance of each update from the aggregate, by device id.
+        """
+        if self._rollback.has_just_searched:
+            # The search may have led to a rollback, which shortens the history and discards this
+            # round's updates.
             self._verified = {}
             distances = {}
         if not self._is_enabled:
@@ -70,22 +86,26 @@ class Lookback(RoundHook):
 
         closed_round = auditor.audit.plan.round
         for finding in auditor.findings:
-            is_ban = finding.is_ban
-            if finding.round == closed_round - 1 and not is_ban:
+            if finding.round == closed_round - 1 and not finding.is_ban:
                 suspects.add(finding.device)
 
         for device in suspects - auditor.heterogeneous_ids:
-            auditor.audit.lookbacks[device] = partial(self._first_wrong, device)
+            auditor.audit.lookbacks[device] = partial(self._look_back, device)
 
     def state(self) -> HookState:
         return HookState({"build": self._build}, {})
 
-    def _first_wrong(self, device: int) -> int | None:
-        """The first round in which a device's reply differs from that of an honest device."""
-        start, honest_states = self._verified.get(device, (0, {}))
-        states = {device: honest_states}
-        for reply in self._rollback.recompute(states, start, allows_recovery=True):
+    def _look_back(self, device: int) -> int | None:
+        """Return the first round in which a device's reply was wrong; None if all were correct.
+
+        If all were correct, the device's next lookback starts at the current end of the history.
+        """
+        verified = self._verified.get(device, _VerifiedPrefix(length=0, honest_states={}))
+        states = {device: verified.honest_states}  # `recompute` advances these states in place
+        # A suspect may be an honest device that lost its state in a crash and fetched a new one.
+        for reply in self._rollback.recompute(states, verified.length, allows_recovery=True):
             if reply.is_wrong:
                 return reply.round
-        self._verified[device] = len(self._rollback.history), states[device]
+
+        self._verified[device] = _VerifiedPrefix(len(self._rollback.history), states[device])
         return None

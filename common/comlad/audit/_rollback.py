@@ -92,6 +92,11 @@ class Rollback(RoundHook):
         self.last_search: RollbackRecord | None = None  # None unless the last closed round had one
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded_at_start)
 
+    @property
+    def has_just_searched(self) -> bool:
+        """True if the last closed round searched the history for wrong updates."""
+        return self.last_search is not None
+
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
     ) -> RoundPlan:

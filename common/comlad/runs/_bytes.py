@@ -59,9 +59,9 @@ _Stream = tuple[int, ...]
 # Tuples are much faster to iterate over than enums.
 _DIRECTIONS = tuple(Direction)
 _LAYERS = tuple(Layer)
-_NAMES = tuple(layer.name.lower() for layer in Layer)  # in result files
+_LAYER_NAMES = tuple(layer.name.lower() for layer in Layer)  # in result files
 # These layers come from operating system counters, which may be unavailable.
-_MEASURED = (Layer.TCP, Layer.LINK)
+_KERNEL_LAYERS = (Layer.TCP, Layer.LINK)
 # The counts that `overhead` needs. Packets are counted only at the link layer, and the
 # bytes that devices claim to have retransmitted only for the uplink.
 _FRAMING = ("messages", "frames", "packets", "retransmitted")
@@ -73,15 +73,15 @@ _RETRANSMITTED = 3
 
 # In bytes: the flag and length before each gRPC message (gRPC over HTTP/2, "Requests"), and the
 # header of an HTTP/2 frame (RFC 9113, section 4.1).
-_GRPC_PREFIX = 5
-_FRAME_HEADER = 9
+_GRPC_PREFIX_BYTES = 5
+_FRAME_HEADER_BYTES = 9
 # The largest frames that the server and a device accept, by direction. Flow control may divide a
 # message into more frames than its size requires.
-_MAX_FRAME = (2**14, 2**22)
+_MAX_FRAME_BYTES = (2**14, 2**22)
 
 
 class MessageCounter(Protocol):
-    """Counts messages like `ByteCount`, possibly later."""
+    """The `add_message` method of `ByteCount`. An implementation may defer the counting."""
 
     def add_message(
         self,
@@ -103,8 +103,10 @@ class ByteCount:
         self._by_stream: dict[_Stream, NDArray[np.int64]] = defaultdict(
             lambda: np.zeros(shape, np.int64)
         )
-        self._measured: dict[Layer, set[_Stream]] = {layer: set() for layer in _MEASURED}
-        self._incomplete: set[Layer] = set()
+        self._measured_streams: dict[Layer, set[_Stream]] = {
+            layer: set() for layer in _KERNEL_LAYERS
+        }
+        self._incomplete_layers: set[Layer] = set()
         self._framing = [[0] * len(_FRAMING) for _ in _DIRECTIONS]
 
     def add(self, direction: Direction, layer: Layer, stream: _Stream, count: int) -> None:
@@ -124,10 +126,14 @@ class ByteCount:
     ) -> None:
         """Count one message on each of several streams that have the same number of devices.
 
-        `size` is the size of the whole message, `payload` is the payload that the devices share,
-        and `parts` are the devices' own sections.
+        Args:
+            direction: The direction of the message.
+            streams: The device ids of each stream.
+            size: The size of the whole message in bytes.
+            payload: The number of payload bytes that the devices of a stream share.
+            parts: The sections of the message that belong to single devices.
         """
-        frames = math.ceil((size + _GRPC_PREFIX) / _MAX_FRAME[direction])
+        frames = math.ceil((size + _GRPC_PREFIX_BYTES) / _MAX_FRAME_BYTES[direction])
         framing = self._framing[direction]
         framing[_MESSAGES] += len(streams)
         framing[_FRAMES] += len(streams) * frames
@@ -156,9 +162,9 @@ class ByteCount:
     def add_tcp(self, stream: _Stream, counts: tuple[int, int] | None) -> None:
         """Count a connection's (up, down) bytes. None removes the TCP layer from the whole run."""
         if counts is None:
-            self._incomplete.add(Layer.TCP)
+            self._incomplete_layers.add(Layer.TCP)
             return
-        self._measured[Layer.TCP].add(stream)
+        self._measured_streams[Layer.TCP].add(stream)
         up, down = counts
         self.add(Direction.UP, Layer.TCP, stream, up)
         self.add(Direction.DOWN, Layer.TCP, stream, down)
@@ -166,9 +172,9 @@ class ByteCount:
     def add_link(self, devices: _Stream, traffic: Traffic | None) -> None:
         """Count a network interface's traffic. None removes the link layer from the whole run."""
         if traffic is None:
-            self._incomplete.add(Layer.LINK)
+            self._incomplete_layers.add(Layer.LINK)
             return
-        self._measured[Layer.LINK].add(devices)
+        self._measured_streams[Layer.LINK].add(devices)
         self.add(Direction.UP, Layer.LINK, devices, traffic.up_bytes)
         self.add(Direction.DOWN, Layer.LINK, devices, traffic.down_bytes)
         self._framing[Direction.UP][_PACKETS] += traffic.up_packets
@@ -200,7 +206,7 @@ class ByteCount:
         """The bytes of each device, for the layers at which no devices share a connection."""
         layers = []
         for layer in self._complete_layers():
-            is_shared = any(len(stream) > 1 for stream in self._measured.get(layer, ()))
+            is_shared = any(len(stream) > 1 for stream in self._measured_streams.get(layer, ()))
             if not is_shared:
                 layers.append(layer)
         counts = self._by_device[:, : max(layers) + 1]  # unused layers are slow to convert
@@ -221,15 +227,18 @@ class ByteCount:
         return {"up": up, "down": down}
 
     def _complete_layers(self) -> list[Layer]:
-        counted = {layer for layer in _MEASURED if self._measured[layer]} - self._incomplete
-        return [layer for layer in _LAYERS if layer in counted or layer not in _MEASURED]
+        counted = {
+            layer for layer in _KERNEL_LAYERS if self._measured_streams[layer]
+        } - self._incomplete_layers
+        return [layer for layer in _LAYERS if layer in counted or layer not in _KERNEL_LAYERS]
 
     def _shared_layers(self, stream: _Stream) -> list[Layer]:
         """The layers at which the devices of a stream or interface can share bytes."""
-        measured = [layer for layer in _MEASURED if stream in self._measured[layer]]
-        # Devices that share an interface but no stream do not share messages.
-        layers = measured if measured == [Layer.LINK] else [Layer.PAYLOAD, Layer.MESSAGE, *measured]
-        return [layer for layer in layers if layer not in self._incomplete]
+        measured = [layer for layer in _KERNEL_LAYERS if stream in self._measured_streams[layer]]
+        shares_only_interface = measured == [Layer.LINK]  # such devices do not share messages
+        message_layers = [] if shares_only_interface else [Layer.PAYLOAD, Layer.MESSAGE]
+        layers = message_layers + measured
+        return [layer for layer in layers if layer not in self._incomplete_layers]
 
 
 def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:
@@ -245,22 +254,22 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
         framing_counts = framing[direction]
         messages = framing_counts.get("messages", 0)
         retransmitted = framing_counts.get("retransmitted", 0)
-        prefix_bytes = _GRPC_PREFIX * messages
-        header_bytes = _FRAME_HEADER * framing_counts.get("frames", 0)
-        measured = layers["tcp"] - retransmitted
+        prefix_bytes = _GRPC_PREFIX_BYTES * messages
+        header_bytes = _FRAME_HEADER_BYTES * framing_counts.get("frames", 0)
+        kernel_tcp_bytes = layers["tcp"] - retransmitted  # without the devices' claimed losses
 
         causes = {
             "messages": messages,
             "grpc_prefix": prefix_bytes,
             "http2_frames": header_bytes,
-            "rest": measured - layers["message"] - prefix_bytes - header_bytes,
+            "rest": kernel_tcp_bytes - layers["message"] - prefix_bytes - header_bytes,
             "estimated": ["http2_frames", "rest"],
         }
         if direction == "up":
             causes["retransmitted"] = retransmitted
         if "link" in layers:
             causes["packets"] = framing_counts.get("packets", 0)
-            causes["packet_headers"] = layers["link"] - measured
+            causes["packet_headers"] = layers["link"] - kernel_tcp_bytes
         result[direction] = causes
     return result
 
@@ -284,18 +293,18 @@ def _by_name(layers: Sequence[Layer], values: list[list[T]]) -> dict[str, dict[s
     """Convert values that are indexed by direction and layer to dictionaries with their names."""
     up, down = values
     return {
-        "up": {_NAMES[layer]: up[layer] for layer in layers},
-        "down": {_NAMES[layer]: down[layer] for layer in layers},
+        "up": {_LAYER_NAMES[layer]: up[layer] for layer in layers},
+        "down": {_LAYER_NAMES[layer]: down[layer] for layer in layers},
     }
 
 
 def readable_bytes(count: float) -> str:
     """Format a byte count with a decimal unit and three digits, such as "1.32 MB"."""
-    # From 999.5, three digits would round to 1000.
+    # A value of 999.5 or more would round to 1000, so it takes the next unit.
     fitting_units = (unit for unit, size in BYTE_UNITS.items() if count < 999.5 * size)
     unit = next(fitting_units, "TB")
     if unit == "B":
         return f"{count:.0f} B"
-    # "#" keeps trailing zeros, but also the point of "132.".
+    # "#" keeps trailing zeros, as in "1.30". It also leaves a trailing point, as in "132.".
     number = f"{count / BYTE_UNITS[unit]:#.3g}".removesuffix(".")
     return f"{number} {unit}"

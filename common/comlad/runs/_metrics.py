@@ -1,6 +1,8 @@
 """The evaluation of a model: its schedule, the server's metrics, and the devices' site metrics.
 
-The combined value of a site metric is the mean of its reports without the f lowest and f highest.
+A *site metric* is a metric that a device computes on its own data and reports to the server. With
+up to f attackers, the server drops the f lowest and f highest reports, and averages the rest.
+
 If all honest devices report a metric, f attackers can neither veto it nor move it out of the range
 of the honest reports. They cannot invent a metric either.
 """
@@ -26,12 +28,12 @@ from comlad.rounds import RoundPlan, ServerState
 Metrics = Mapping[str, float | None]
 
 # The metrics that are top-level keys in result files.
-_TOP_LEVEL = ("loss", "accuracy")
+_TOP_LEVEL_METRICS = ("loss", "accuracy")
 # Distinguishes a combined site metric from the server's metric of the same name.
 SITE_PREFIX = "site_"
 
 # The default of `distances`. Measuring ten updates costs about 5% of a small in-process round.
-_DISTANCES = 10
+_DEFAULT_DISTANCE_INTERVAL = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,16 +93,16 @@ class Evaluation(Validated):
         """Fill in the defaults of `every`, `samples` and `distances`."""
         every = self.every or objective.evaluation_every
         samples = self.samples or objective.evaluation_samples
-        distances = self.distances or self.every or _DISTANCES
+        distances = self.distances or self.every or _DEFAULT_DISTANCE_INTERVAL
         return replace(self, every=every, samples=samples, distances=distances)
 
     def is_due(self, closed: int, rounds: int) -> bool:
-        """Return True if the model is evaluated after `closed` out of `rounds` rounds."""
+        """Return True if the model is evaluated once `closed` of the `rounds` rounds are done."""
         assert self.every is not None  # resolved
         return closed % self.every == 0 or closed == rounds
 
     def measures_replies(self, closed: int, rounds: int) -> bool:
-        """Return True if the updates are measured in round `closed` out of `rounds`."""
+        """Return True if the updates are measured in the `closed`-th round, counted from 1."""
         assert self.distances is not None  # resolved
         return closed % self.distances == 0 or closed == rounds
 
@@ -109,7 +111,17 @@ class Evaluation(Validated):
         return Estimates(plan.model, state.estimator_states) if self.gradients else None
 
     def objective(self, problem: Problem, data: Data, whole: Objective, seed: int) -> Objective:
-        """The objective on the evaluation samples; `whole` if these are all of the data."""
+        """The objective on the evaluation samples.
+
+        Args:
+            problem: Builds the objective for a subsample of the data.
+            data: All training and held-out data.
+            whole: The objective on all of the data. It is returned if no subsample is needed.
+            seed: The run's seed, which determines the subsample.
+
+        Raises:
+            ConfigError: `samples` is a number, but the problem has no samples.
+        """
         if not isinstance(self.samples, int):
             return whole
         if "sizes" not in data.train:
@@ -151,8 +163,8 @@ def describe_metrics(metrics: Metrics, digits: int = 4) -> list[str]:
 
 def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
     """Put `loss` and `accuracy` at the top level, and any other metrics under `metrics`."""
-    result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL if name in metrics}
-    others = {name: value for name, value in metrics.items() if name not in _TOP_LEVEL}
+    result: dict[str, Any] = {name: metrics[name] for name in _TOP_LEVEL_METRICS if name in metrics}
+    others = {name: value for name, value in metrics.items() if name not in _TOP_LEVEL_METRICS}
     if others:
         result["metrics"] = others
     return result
@@ -160,12 +172,12 @@ def metrics_to_json(metrics: Metrics) -> dict[str, Any]:
 
 def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
     """The inverse of `metrics_to_json`; unrelated keys are ignored."""
-    top_level = {name: table[name] for name in _TOP_LEVEL if name in table}
+    top_level = {name: table[name] for name in _TOP_LEVEL_METRICS if name in table}
     return top_level | dict(table.get("metrics", {}))
 
 
 class SiteReport(NamedTuple):
-    """A device's unverified, finite metrics of x_t, with t = `round`."""
+    """A device's metrics of the model that it received in a round; finite, but not verified."""
 
     round: int
     metrics: Mapping[str, float]
@@ -174,8 +186,9 @@ class SiteReport(NamedTuple):
 class SiteEvaluation(NamedTuple):
     """All reports on one model, of which `f` may be Byzantine.
 
-    The `expected` devices had their chance to report. If at most f of them omit a metric, they
-    count as Byzantine and fewer reports suffice. This matters only if N ≤ 3f.
+    A metric normally needs more than 2f reports. The `expected` devices are those that were able to
+    report. If at most f of them omit a metric, they are assumed to be Byzantine, and count toward
+    that threshold. This matters only in a run with at most 3f devices.
     """
 
     reports: Mapping[int, Mapping[str, float]]  # by device id
@@ -209,5 +222,5 @@ class SiteEvaluation(NamedTuple):
 
 
 def site_metrics(combined: Mapping[str, float]) -> dict[str, float]:
-    """Name combined metrics as tables, studies and [evaluation] do: "site_accuracy"."""
+    """Add the prefix of site metrics to each name, so that "accuracy" becomes "site_accuracy"."""
     return {SITE_PREFIX + name: value for name, value in combined.items()}

@@ -25,13 +25,17 @@ class RunReader:
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
-        self._has_writer = False
+        self._has_writer = False  # a running process holds the lock on rounds.jsonl
 
     def read(self) -> Iterator[RoundRecord]:
-        """Add each new, completely written round to `totals`, and yield it; raises ConfigError.
+        """Add each new, completely written round to `totals`, and yield it.
 
-        Reading restarts at round 0 if the run was resumed or replaced since the last call. Once it
-        has ended, records omit `device_bytes`, which are slow to parse; the summary has their sums.
+        Reading restarts at round 0 if the run was resumed or replaced since the last call. The
+        records of a run that has ended omit `device_bytes`, which are slow to parse. Their totals
+        are taken from the summary instead.
+
+        Raises:
+            ConfigError: A file is missing or invalid, or the summary has more rounds than the log.
         """
         file = self.directory / "rounds.jsonl"
         with translate_read_errors(file), file.open("rb") as lines:
@@ -42,7 +46,8 @@ class RunReader:
             self.experiment = read_toml(self.directory / "experiment.toml")
 
             summary_changed = previous_summary is not None and previous_summary != self.summary
-            if not self._seek_to_new_lines(lines) or summary_changed:
+            can_continue = self._seek_to_new_lines(lines)
+            if summary_changed or not can_continue:
                 lines.seek(0)
                 self._position = 0
                 self._last_line = b""
@@ -90,7 +95,7 @@ class RunReader:
             raise ConfigError(message, code="mismatch")
 
     def rows(self) -> list[dict[str, float]]:
-        """Read a whole run as `Totals.row`, with the site metrics in the row of their model."""
+        """Return one `Totals.row` per round, including the site metrics of the resulting model."""
         rows: dict[int, dict[str, float]] = {}  # by the number of closed rounds
         for record in self.read():
             # The site metrics of a round describe the model that the previous round produced.
@@ -121,7 +126,8 @@ class RunReader:
         name = str(self.experiment["name"])
         rounds = self.experiment["rounds"]
         if reason:
-            has_diverged = self.totals.metrics.get("loss", 0.0) is None
+            metrics = self.totals.metrics
+            has_diverged = "loss" in metrics and metrics["loss"] is None  # NaN or infinite
             state = RunState.FAILED if has_diverged else RunState.STOPPED
         return RunStatus.from_totals(
             self.totals, name=name, rounds=rounds, state=state, reason=reason
@@ -131,8 +137,8 @@ class RunReader:
 def read_summary(directory: Path) -> dict[str, Any] | None:
     """The contents of a run's summary.json; None if the run has not ended.
 
-    A server writes a provisional summary before it delivers the final model. Such a summary counts
-    only if the server was killed, because it is otherwise about to be replaced.
+    A server writes a provisional summary before it delivers the final model. A running server is
+    about to replace that summary, so it is returned only if the server was killed.
 
     Raises:
         ConfigError: The file is invalid, or has a key that has been renamed.
@@ -166,23 +172,23 @@ def skipped_too_many(summary: Mapping[str, Any]) -> bool:
     if not skipped or "stopped" in summary:
         return False
     rounds = summary["rounds"]
-    return bool(
-        skipped == rounds or _skipped_after_warm_up(summary) > _max_skipped(summary) * rounds
-    )
+    if skipped == rounds:
+        return True
+    allowed_count: float = _max_skipped_fraction(summary) * rounds
+    return _skipped_after_warm_up(summary) > allowed_count
 
 
 def check_skipped_rounds(summary: Mapping[str, Any]) -> None:
-    """Raise RoundError if a run skipped too many rounds. To studies, it is an ordinary result."""
+    """Raise RoundError if a run skipped too many rounds."""
     if not skipped_too_many(summary):
         return
-    skipped = summary["skipped"]["rounds"]
     cause = summary["skipped"]["last"]
-    if skipped == summary["rounds"]:
+    if summary["skipped"]["rounds"] == summary["rounds"]:
         message = f"every round was skipped, so the model is untrained: {cause}"
         raise RoundError(message, code="too-few-replies")
 
     skipped = _skipped_after_warm_up(summary)
-    limit = _max_skipped(summary)
+    limit = _max_skipped_fraction(summary)
     fix = "fix the cause and start a new run"
     if limit > 0:
         fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
@@ -199,7 +205,7 @@ def _skipped_after_warm_up(summary: Mapping[str, Any]) -> int:
     return int(skipped["rounds"] - skipped.get("warm_up", 0))
 
 
-def _max_skipped(summary: Mapping[str, Any]) -> float:
+def _max_skipped_fraction(summary: Mapping[str, Any]) -> float:
     """[devices] max_skipped; 1 for the results of versions without that key."""
     return float(summary["experiment"]["devices"].get("max_skipped", 1))
 
@@ -235,4 +241,5 @@ def _is_locked(file: Path) -> bool:
     except OSError:
         return True
     # Example: "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234567 0 EOF".
-    return any(lock.split()[-3].endswith(f":{inode}") for lock in locks)
+    file_ids = [lock.split()[-3] for lock in locks]  # each is MAJOR:MINOR:INODE
+    return any(file_id.endswith(f":{inode}") for file_id in file_ids)

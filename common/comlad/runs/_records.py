@@ -21,8 +21,9 @@ from comlad.steps import blocks
 # the time from the broadcast to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
 
-# The fields of `Participation` with a count by device ID. A line has them under the key "claimed".
-_CLAIMS = ("samples", "held_out", "steps")
+# The fields of `Participation` that hold a count that each device reports about itself. A line of
+# rounds.jsonl has them under the key "claimed".
+_CLAIMED_COUNT_FIELDS = ("samples", "held_out", "steps")
 # All fields of `Participation` that contain device IDs, as elements or as keys.
 _DEVICE_FIELDS = (
     "missing",
@@ -32,18 +33,18 @@ _DEVICE_FIELDS = (
     "recovered",
     "arrived",
     "too_late",
-    *_CLAIMS,
+    *_CLAIMED_COUNT_FIELDS,
     "rejected",
     "reports",
     "participants",
 )
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
-_OPTIONAL = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
+_OPTIONAL_FIELDS = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
 
 # The current name of each former key of rounds.jsonl and summary.json.
 _RENAMED_KEYS = {"unlike": "mismatched_builds"}
 # The verb for each kind of finding that suspends a device.
-_WITHOUT_BAN = {"unanswered": "suspended", "overdue": "still suspended"}
+_SUSPENSION_VERBS = {"unanswered": "suspended", "overdue": "still suspended"}
 
 
 class Finding(NamedTuple):
@@ -52,10 +53,10 @@ class Finding(NamedTuple):
     device: int
     round: int
     # "wrong": the reply differs from the recomputed one.
-    # "earlier": a lookback found a wrong reply.
+    # "earlier": a reply in an earlier round differs from the recomputed one.
     # "unanswered": the device did not send its estimator state, and was suspended.
     # "overdue": the device still owed that state after the last round.
-    # "key": the device shares its key with an excluded device.
+    # "key": the device shares its TLS certificate with an excluded device.
     kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
     reason: str
     out: bool = True  # the key of `is_ban` in result files
@@ -71,7 +72,7 @@ class Finding(NamedTuple):
         if self.is_ban:
             verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
         else:
-            verb = _WITHOUT_BAN.get(self.kind, "warned")
+            verb = _SUSPENSION_VERBS.get(self.kind, "warned")
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property
@@ -86,7 +87,7 @@ class AuditRecord:
     audited: tuple[int, ...]  # the devices whose replies were recomputed
     findings: tuple[Finding, ...]  # after a restart, this includes those of repeated rounds
     state_bytes: int  # the size of the estimator states that devices sent for the audits
-    model_sha256: str  # of x_t as it was sent
+    model_sha256: str  # of the round's model, as it was sent to the devices
     replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
     suspended: tuple[int, ...] = ()  # the devices that owe a state after these audits
 
@@ -122,8 +123,8 @@ class RollbackRecord(NamedTuple):
     """The search for the wrong updates of newly excluded devices, and the resulting rollback."""
 
     round: int  # the round that ends with the restored model
-    devices: list[int]
-    recomputed: int  # the number of their updates that the server recomputed
+    devices: list[int]  # the ids of the devices whose updates were searched
+    recomputed: int  # the number of updates that the server recomputed
     found: bool  # a recomputed update differs from the one that was sent
     restored: int | None = None  # the round whose starting model was restored, if any
     discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
@@ -148,33 +149,55 @@ class RollbackRecord(NamedTuple):
 class Participation:
     """The devices that participated in a round, and the outcome for each, by device id.
 
-    `arrived` and `too_late` hold the round that each reply answers. `sent`, `arrived` and `pending`
-    are empty if `max_staleness` is 0, and `too_late` is empty without a grace period.
+    `sent`, `arrived` and `pending` are empty if `max_staleness` is 0. `too_late` is empty without
+    a grace period.
+
+    Attributes:
+        missing: The devices that had not replied when the round closed, except those in `pending`.
+        rejected: The reason for each rejected reply.
+        recovered: The devices that fetched a lost estimator state from the server.
+        samples: The number of training samples that each device claims, which sets its weight.
+        held_out: The number of test samples that each device claims.
+        participants: The devices that were asked to reply; None means all devices.
+        excluded: The banned devices. Those that participated are also in `rejected`.
+        audit: The round's audits; None if audits are off.
+        rollback: The search for wrong updates; None unless devices were newly excluded.
+        steps: The number of local steps of each device that a time budget cut short.
+        max_staleness: The value of [devices] max_staleness in this round.
+        sent: The devices that were sent this round's model.
+        arrived: For each reply that arrived in this round, the round that it answers.
+        pending: The devices that are still computing a reply that may count in a later round.
+        too_late: For each reply that had expired when it arrived, the round that it answers.
+        attack_sees_cache: Whether omniscient attackers could see the server's cached updates. They
+            cannot in a networked run.
+        reports: The metrics that devices have reported since the previous round.
+        extras: The extra fields of the round's plan.
+        was_networked: Whether the round ran over a network. Only `from_json` sets this.
     """
 
-    missing: frozenset[int] = frozenset()  # no reply when the round closed, and not `pending`
-    rejected: Mapping[int, str] = field(default_factory=dict)  # with the reason
-    recovered: frozenset[int] = frozenset()  # fetched a lost estimator state from the server
-    samples: Mapping[int, int] = field(default_factory=dict)  # as claimed; used for weighting
-    held_out: Mapping[int, int] = field(default_factory=dict)  # the claimed number of test samples
-    participants: tuple[int, ...] | None = None  # were asked to reply; None means all
-    excluded: frozenset[int] = frozenset()  # banned; also `rejected` if they participated
-    audit: AuditRecord | None = None  # None if audits are off
-    rollback: RollbackRecord | None = None  # None unless devices were newly excluded
-    steps: Mapping[int, int] = field(default_factory=dict)  # if a time budget cut them short
-    max_staleness: int = 0  # the setting in this round
-    sent: frozenset[int] = frozenset()  # were sent this round's model
+    missing: frozenset[int] = frozenset()
+    rejected: Mapping[int, str] = field(default_factory=dict)
+    recovered: frozenset[int] = frozenset()
+    samples: Mapping[int, int] = field(default_factory=dict)
+    held_out: Mapping[int, int] = field(default_factory=dict)
+    participants: tuple[int, ...] | None = None
+    excluded: frozenset[int] = frozenset()
+    audit: AuditRecord | None = None
+    rollback: RollbackRecord | None = None
+    steps: Mapping[int, int] = field(default_factory=dict)
+    max_staleness: int = 0
+    sent: frozenset[int] = frozenset()
     arrived: Mapping[int, int] = field(default_factory=dict)
-    pending: frozenset[int] = frozenset()  # still busy, and their reply may count later
-    too_late: Mapping[int, int] = field(default_factory=dict)  # had expired when they arrived
-    attack_sees_cache: bool = False  # over a network, omniscient attackers cannot see it
-    reports: Mapping[int, SiteReport] = field(default_factory=dict)  # new since the last round
-    extras: Mapping[str, Any] = field(default_factory=dict)  # the extra fields of the round's plan
-    was_networked: bool = field(default=False, compare=False)  # set only when read from a file
+    pending: frozenset[int] = frozenset()
+    too_late: Mapping[int, int] = field(default_factory=dict)
+    attack_sees_cache: bool = False
+    reports: Mapping[int, SiteReport] = field(default_factory=dict)
+    extras: Mapping[str, Any] = field(default_factory=dict)
+    was_networked: bool = field(default=False, compare=False)
 
-    def accepted(self, count: int) -> set[int]:
-        """The devices whose reply was accepted, in a run with `count` devices."""
-        asked = range(count) if self.participants is None else self.participants
+    def accepted(self, device_count: int) -> set[int]:
+        """The ids of the devices whose reply was accepted."""
+        asked = range(device_count) if self.participants is None else self.participants
         answered = set(self.arrived if self.max_staleness else asked)
         return answered.difference(self.missing, self.pending, self.rejected)
 
@@ -186,7 +209,7 @@ class Participation:
         line["missing"] = sorted(self.missing)
         line["rejected"] = _with_string_keys(self.rejected)
 
-        claims = {key: _with_string_keys(getattr(self, key)) for key in _CLAIMS}
+        claims = {key: _with_string_keys(getattr(self, key)) for key in _CLAIMED_COUNT_FIELDS}
         reports = {device: report._asdict() for device, report in self.reports.items()}
         claims["reports"] = _with_string_keys(reports)
         optional = {
@@ -199,9 +222,9 @@ class Participation:
             "max_staleness": self.max_staleness,
             "attack_sees_cache": self.attack_sees_cache,
             "extras": dict(self.extras),
-            "claimed": _non_empty(claims),
+            "claimed": _drop_empty(claims),
         }
-        line.update(_non_empty(optional))
+        line.update(_drop_empty(optional))
 
         if self.rollback is not None:
             line["rollback"] = self.rollback._asdict()
@@ -239,34 +262,58 @@ class Participation:
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
-    """The outcome of round t, which turns the model x_t into x_{t+1}."""
+    """The outcome of round t, which turns the model x_t into x_{t+1}.
 
-    round: int  # t
-    update_norm: float | None  # ‖x_{t+1} − x_t‖; None if it is not finite
+    Attributes:
+        round: t, counted from 0.
+        update_norm: ‖x_{t+1} − x_t‖; None if it is not finite.
+        participation: The devices that took part, and the outcome for each.
+        bytes: The total traffic, by direction and protocol layer.
+        device_bytes: The traffic of each device. It omits the layers at which devices share a
+            connection.
+        metrics: The server's metrics of x_{t+1}; empty if that model was not evaluated.
+        stream_bytes: The traffic that the devices of one process share.
+        framing: The numbers of messages, frames and packets; empty unless TCP bytes were counted.
+        replies: The distance and the latency of each reply, if they were measured.
+        skipped: The reason why the model was not updated; None if it was.
+        decode_failed: Whether the gradient code could not be decoded.
+        suspects: The devices that the gradient code identified as Byzantine.
+        stray: The device id and the reason for each stray message.
+        seconds: The time from the broadcast to the new model.
+        phases: The seconds spent in each phase of the round; empty for an in-process run.
+        sites: The metrics of x_t that the devices reported, combined by a trimmed mean.
+        stops_early: Whether [evaluation] patience ends the run after this round.
+        mismatched_builds: The software version of each device whose floating-point results were
+            newly found to differ from the server's.
+        staleness: The age in rounds of each cached update that was aggregated, by device id.
+        simulated_seconds: The simulated time at which the round closed.
+    """
+
+    round: int
+    update_norm: float | None
     participation: Participation
     bytes: Bytes
-    device_bytes: DeviceBytes  # for the layers at which no devices share a connection
-    metrics: Metrics = field(default_factory=dict)  # of x_{t+1}; empty if it was not evaluated
-    stream_bytes: list[dict[str, Any]] = field(default_factory=list)  # shared within a stream
-    framing: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # only with TCP counts
+    device_bytes: DeviceBytes
+    metrics: Metrics = field(default_factory=dict)
+    stream_bytes: list[dict[str, Any]] = field(default_factory=list)
+    framing: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     replies: ReplyMeasures = field(default_factory=dict)
-    skipped: str | None = None  # the reason why the model was not updated
+    skipped: str | None = None
     decode_failed: bool = False
-    suspects: tuple[int, ...] = ()  # the devices that the gradient code identified as Byzantine
-    stray: tuple[tuple[int, str], ...] = ()  # the device and the reason of each stray message
-    seconds: float = 0.0  # from the broadcast to the new model
-    phases: Mapping[str, float] = field(default_factory=dict)  # in seconds; empty if in-process
-    sites: Mapping[str, float] = field(default_factory=dict)  # the combined site metrics of x_t
-    stops_early: bool = False  # [evaluation] patience ends the run after this round
-    # The newly seen builds whose floating-point results differ from the server's, by device ID.
+    suspects: tuple[int, ...] = ()
+    stray: tuple[tuple[int, str], ...] = ()
+    seconds: float = 0.0
+    phases: Mapping[str, float] = field(default_factory=dict)
+    sites: Mapping[str, float] = field(default_factory=dict)
+    stops_early: bool = False
     mismatched_builds: Mapping[int, str] = field(default_factory=dict)
-    staleness: Mapping[int, int] = field(default_factory=dict)  # of each aggregated cached update
-    simulated_seconds: float | None = None  # the simulated time at which the round closed
+    staleness: Mapping[int, int] = field(default_factory=dict)
+    simulated_seconds: float | None = None
 
-    def replies_by_kind(self, count: int) -> dict[str, Collection[int]]:
-        """The IDs out of `count` devices for each kind of reply; "stray" may repeat an ID."""
+    def replies_by_kind(self, device_count: int) -> dict[str, Collection[int]]:
+        """The device ids for each kind of reply. Only "stray" may contain an id more than once."""
         return {
-            "accepted": self.participation.accepted(count),
+            "accepted": self.participation.accepted(device_count),
             "missing": self.participation.missing,
             "rejected": self.participation.rejected,
             "stray": [device for device, _ in self.stray],
@@ -295,9 +342,9 @@ class RoundRecord:
             "mismatched_builds": _with_string_keys(self.mismatched_builds),
             "streams": self.stream_bytes,
         }
-        for key in _OPTIONAL:
+        for key in _OPTIONAL_FIELDS:
             optional[key] = getattr(self, key)
-        line.update(_non_empty(optional))
+        line.update(_drop_empty(optional))
 
         if self.simulated_seconds is not None:
             line["simulated_seconds"] = self.simulated_seconds
@@ -313,7 +360,7 @@ class RoundRecord:
             ConfigError: The line has a key that has been renamed.
         """
         check_renamed_keys(line)
-        verbatim_keys = (*_OPTIONAL, "skipped", "seconds", "simulated_seconds")
+        verbatim_keys = (*_OPTIONAL_FIELDS, "skipped", "seconds", "simulated_seconds")
         verbatim = {key: line[key] for key in verbatim_keys if key in line}
         builds = line.get("mismatched_builds", {})
         return cls(
@@ -333,7 +380,7 @@ class RoundRecord:
 
 
 def check_renamed_keys(result: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a round or a summary has a former key, whose value would be lost."""
+    """Raise ConfigError if a round or a summary has an old key, which would be ignored."""
     for old, new in _RENAMED_KEYS.items():
         if old in result:
             message = (
@@ -351,7 +398,7 @@ def _with_int_keys(by_device: Mapping[str, Any]) -> dict[int, Any]:
     return {int(device): value for device, value in by_device.items()}
 
 
-def _non_empty(values: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in values.items() if value}
 
 
@@ -367,12 +414,12 @@ def measure_replies(
         devices: The number of devices in the run.
         accepted: The devices whose reply was accepted.
         distances: ‖v_i − g_t‖ by device; empty if it was not measured.
-        stream_seconds: The reply time by the devices of a stream; empty if it was not measured.
+        stream_seconds: The reply time of each stream, keyed by its device ids; may be empty.
     """
     seconds: dict[int, float] = {}
-    for stream, time in stream_seconds.items():
+    for stream, reply_seconds in stream_seconds.items():
         for device in stream:
-            seconds[device] = time
+            seconds[device] = reply_seconds
 
     measures = {}
     for name, numbers in (("distance", distances), ("seconds", seconds)):
@@ -400,7 +447,7 @@ def read_participation(
             break
         try:
             record = RoundRecord.from_json(json.loads(line))
-            _check(record, number, devices)
+            _check_record(record, expected_round=number, devices=devices)
         except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
             reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
             message = f"line {number + 1} is not a valid rounds.jsonl record: {reason}"
@@ -417,10 +464,10 @@ def read_participation(
     return tuple(participation)
 
 
-def _check(record: RoundRecord, number: int, devices: int) -> None:
-    """Raise ValueError unless the record is round `number` of a run with this many devices."""
-    if record.round != number:
-        raise ValueError(f"expected round {number}, but found {record.round!r}")
+def _check_record(record: RoundRecord, expected_round: int, devices: int) -> None:
+    """Raise ValueError if a record has the wrong round, or an invalid device id or count."""
+    if record.round != expected_round:
+        raise ValueError(f"expected round {expected_round}, but found {record.round!r}")
 
     participation = record.participation
     for key in _DEVICE_FIELDS:
@@ -434,7 +481,7 @@ def _check(record: RoundRecord, number: int, devices: int) -> None:
     if type(staleness) is not int or staleness < 0:
         raise ValueError(f"max_staleness must be at least 0, but is {staleness!r}")
 
-    for key in _CLAIMS:
+    for key in _CLAIMED_COUNT_FIELDS:
         for count in getattr(participation, key).values():
             if type(count) is not int or count < 1:
                 message = f"a count of samples or steps must be at least 1, but is {count!r}"
@@ -442,7 +489,10 @@ def _check(record: RoundRecord, number: int, devices: int) -> None:
 
 
 def model_sha256(model: NDArray[np.float64], buffers: ArrayLike = ()) -> str:
-    """The SHA-256 of a model and then its buffers as little-endian float64, to compare runs."""
+    """Return the hex digest by which the models of two runs are compared.
+
+    It covers the parameters and then the buffers, both encoded as little-endian float64.
+    """
     digest = hashlib.sha256()
     for block in blocks(len(model)):
         digest.update(model[block].astype("<f8", copy=False).data)

@@ -33,9 +33,9 @@ _CLAIM_FORMATS = {
     "cut_short": ",",
     "mean_steps": ".1f",
 }
-# The number of columns in the group "reported", and the length of their headings.
+# The maximum number of columns in the group "reported", and the maximum length of their headings.
 _MAX_METRICS = 6
-_MAX_NAME = 20
+_MAX_HEADING_LENGTH = 20
 
 _HEADER_LINES = 2
 # The device ID of a row of totals.
@@ -51,7 +51,7 @@ class RunState(StrEnum):
 
 
 class DeviceStatus(NamedTuple):
-    """The status of a device. Only a running server knows the last three fields."""
+    """The status of a device. Only a running server knows `connected`, `late` and `peer`."""
 
     device: int
     accepted: int
@@ -61,7 +61,7 @@ class DeviceStatus(NamedTuple):
     bytes: Bytes  # excluding the bytes shared with other devices
     last_round: int | None = None  # the last round in which its reply was accepted
     reason: str = ""  # the reason for its last rejected or stray reply
-    claimed: Mapping[str, Any] = MappingProxyType({})  # as in summary.json
+    claimed: Mapping[str, Any] = MappingProxyType({})  # its self-reported counts and metrics
     distance: float | None = None  # between its last measured update and the aggregate
     seconds: float | None = None  # the response time of that update
     mismatched_build: str = ""  # its build, if its floating-point results differ from the server's
@@ -77,18 +77,21 @@ class DeviceStatus(NamedTuple):
 
 
 class RunStatus(NamedTuple):
-    """The status of a run. Only a running server knows the last three fields."""
+    """The status of a run.
+
+    Only a running server knows `rounds_per_second`, `checkpoint_round` and `certificates`.
+    """
 
     name: str
     state: RunState
     reason: str  # why the run ended early or is currently stalled; otherwise empty
-    rounds: int  # the planned total: T, and the rounds that rollbacks have discarded
+    rounds: int  # the planned total, including the rounds that rollbacks have discarded
     closed_rounds: int
     loss: float | None  # from the last evaluation; None if there was none, or if not finite
     accuracy: float | None
     metrics: Metrics  # the latest values of all metrics, including the combined site metrics
     seconds: float  # the total duration of the closed rounds
-    phases: Mapping[str, float]  # as in `RoundRecord`
+    phases: Mapping[str, float]  # the total seconds spent in each phase of the rounds
     bytes: Bytes
     faults: Mapping[str, int]  # counts for `FAULTS` and for server-specific kinds
     devices: tuple[DeviceStatus, ...]
@@ -201,26 +204,27 @@ def device_table(
     Args:
         groups: The column groups. Empty columns are omitted, and "reason" always comes last.
         limit: The maximum number of device rows. Excluded, offline and late devices take
-            priority, then those with the most faults, the least counted, the stalest, and those
-            that sent the most bytes.
+            priority. Ties are broken by the most faults, the fewest used updates, the highest
+            staleness, and the most bytes sent, in that order.
         width: The maximum line length. Groups that do not fit are omitted; reasons are truncated.
         marked: The ids of the devices to mark with an asterisk.
     """
-    ranked = sorted(status.devices, key=_rank)
+    ranked = sorted(status.devices, key=_attention_order)
     rows = {}  # by label
     for row in sorted(ranked[:limit], key=lambda row: row.device):
         label = f"* {row.device}" if row.device in marked else str(row.device)
         rows[label] = row
     if "replies" in groups:
-        rows.update(_sum_rows(status, hidden=ranked[limit:]))
+        rows.update(_total_rows(status, hidden=ranked[limit:]))
 
     empty_lines = [""] * (_HEADER_LINES + len(rows))
     labels = ["", "device", *rows]
-    lines = _join(empty_lines, [labels], gap=0)
+    lines = _append_columns(empty_lines, [labels], gap=0)
     for group in groups:
-        longer = _join(lines, _columns(group, list(rows.values())))
-        if width is None or len(longer[0]) <= width:
-            lines = longer
+        columns = _columns(group, list(rows.values()))
+        wider_lines = _append_columns(lines, columns)
+        if width is None or len(wider_lines[0]) <= width:
+            lines = wider_lines
 
     has_room = width is None or len(f"{lines[0]}  last fault") <= width
     reasons = [row.reason for row in rows.values()]
@@ -230,9 +234,9 @@ def device_table(
     return [line.rstrip() for line in lines]
 
 
-def _rank(device: DeviceStatus) -> tuple[float, ...]:
+def _attention_order(device: DeviceStatus) -> tuple[float, ...]:
     """The sort key that puts the devices that need attention first."""
-    is_healthy = _state(device) not in ("excluded", "offline", "late")
+    is_healthy = _state_label(device) not in ("excluded", "offline", "late")
     faults = device.missing + device.rejected + device.stray
     counted = device.counted or 0
     staleness = device.mean_staleness or 0
@@ -240,7 +244,7 @@ def _rank(device: DeviceStatus) -> tuple[float, ...]:
     return is_healthy, -faults, counted, -staleness, -sent_bytes
 
 
-def _state(device: DeviceStatus) -> str:
+def _state_label(device: DeviceStatus) -> str:
     if device.caught:
         return "excluded"
     if device.late:
@@ -250,14 +254,14 @@ def _state(device: DeviceStatus) -> str:
     return "online" if device.connected else "offline"
 
 
-def _sum_rows(
+def _total_rows(
     status: RunStatus, hidden: Sequence[DeviceStatus]
 ) -> Iterator[tuple[str, DeviceStatus]]:
     """Yield the totals of the hidden devices, of the shared bytes, and of the whole run."""
     if hidden:
-        yield f"{len(hidden)} more", _sum(hidden)
+        yield f"{len(hidden)} more", _sum_devices(hidden)
 
-    total = _sum(status.devices)
+    total = _sum_devices(status.devices)
     shared = {}
     for direction, layers in total.bytes.items():
         run_bytes = status.bytes[direction]
@@ -269,7 +273,7 @@ def _sum_rows(
     yield "all", total._replace(bytes=status.bytes)
 
 
-def _sum(devices: Sequence[DeviceStatus]) -> DeviceStatus:
+def _sum_devices(devices: Sequence[DeviceStatus]) -> DeviceStatus:
     """The summed replies and bytes of several devices, as a row of totals."""
     counts = {}
     for direction, layers in devices[0].bytes.items():
@@ -290,7 +294,7 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
     """Yield each column of a group: two header cells, then one cell per row."""
     match group:
         case "state":
-            yield ["", "", *(_state(row) for row in rows)]
+            yield ["", "", *(_state_label(row) for row in rows)]
             yield ["last", "round", *(_cell(row.last_round) for row in rows)]
         case "replies":
             for kind in REPLY_KINDS:
@@ -307,8 +311,12 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
                 layers = all_layers if group == "layers" else outermost
                 yield from _byte_columns(rows, direction, layers)
         case "claimed":
-            for name, form in _CLAIM_FORMATS.items():
-                yield ["claimed", name, *(_cell(row.claimed.get(name), form) for row in rows)]
+            for name, format_spec in _CLAIM_FORMATS.items():
+                yield [
+                    "claimed",
+                    name,
+                    *(_cell(row.claimed.get(name), format_spec) for row in rows),
+                ]
         case "reported":
             yield from _metric_columns(rows)
         case "measured":
@@ -317,7 +325,10 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
 
 
 def _metric_columns(rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
-    """Yield the most commonly reported metrics, so that attackers cannot displace them."""
+    """Yield a column for each of the most commonly reported metrics.
+
+    Choosing by the number of reporters keeps a few attackers from filling the table with junk.
+    """
     reports = [row.claimed.get("metrics", {}) for row in rows]
     reporters: Counter[str] = Counter()
     for metrics in reports:
@@ -325,33 +336,33 @@ def _metric_columns(rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
 
     for name, _ in reporters.most_common(_MAX_METRICS):
         cells = [_cell(metrics.get(name), ".4g") for metrics in reports]
-        yield ["claimed", printable(name, _MAX_NAME), *cells]
+        yield ["claimed", printable(name, _MAX_HEADING_LENGTH), *cells]
 
 
 def _byte_columns(
     rows: Sequence[DeviceStatus], direction: str, layers: Sequence[str]
 ) -> Iterator[list[str]]:
     """Yield the byte columns of a direction, in the smallest unit that needs at most 4 digits."""
-    device_rows = [row for row in rows if row.device >= 0]
+    device_rows = [row for row in rows if row.device != _NO_DEVICE]
     largest = max(max(row.bytes[direction].values()) for row in device_rows)
     fitting_units = (unit for unit, size in BYTE_UNITS.items() if largest < 10**4 * size)
     unit = next(fitting_units, "TB")
-    form = ".0f" if unit == "B" else ".1f"
+    format_spec = ".0f" if unit == "B" else ".1f"
 
     for layer in layers:
         heading = f"{direction} {unit}" if layer == layers[0] else ""
         column = [heading, layer]
         for row in rows:
             count = row.bytes[direction].get(layer)
-            column.append("" if count is None else format(count / BYTE_UNITS[unit], form))
+            column.append("" if count is None else format(count / BYTE_UNITS[unit], format_spec))
         yield column
 
 
-def _cell(number: float | None, form: str = "") -> str:
-    return "" if number is None else format(number, form)
+def _cell(number: float | None, format_spec: str = "") -> str:
+    return "" if number is None else format(number, format_spec)
 
 
-def _join(lines: list[str], columns: Iterable[list[str]], gap: int = 2) -> list[str]:
+def _append_columns(lines: list[str], columns: Iterable[list[str]], gap: int = 2) -> list[str]:
     """Append the non-empty columns, right-aligned."""
     for column in columns:
         if any(column[_HEADER_LINES:]):

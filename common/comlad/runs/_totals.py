@@ -23,7 +23,8 @@ class Totals:
     """Sums over the rounds of a run, and the latest values of quantities that cannot be summed.
 
     Lists are indexed by device id. All attributes are JSON values whose size does not grow with the
-    number of rounds. A byte layer is dropped if any round with traffic did not count it.
+    number of rounds. A protocol layer is dropped from the byte counts if any round with traffic did
+    not count it. The attribute names are keys in checkpoints, so they must not change.
     """
 
     def __init__(self, devices: int) -> None:
@@ -33,38 +34,44 @@ class Totals:
         self.simulated_seconds: float | None = None  # None unless all rounds had a simulated clock
         self.phases: dict[str, float] = {}
         self.metrics: Metrics = {}  # from the last evaluation
-        self.evaluated = 0  # the number of rounds at that evaluation
-        self.sites: dict[str, Any] = {}  # the latest combined "metrics", and their "rounds"
+        self.evaluated = 0  # the value of `rounds` at the last evaluation
+        # The latest combined site metrics under "metrics", and their model's round under "rounds".
+        self.sites: dict[str, Any] = {}
         self.stopped_early = False
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
         self.skipped = 0  # the number of skipped rounds
-        self.last_skipped = ""  # the reason for the last one
+        self.last_skipped = ""  # the reason for the last skipped round
         self.warm_up = 0  # the skipped rounds that filled the cache before the first step
-        self.decode_failed = 0
+        self.decode_failed = 0  # the number of rounds whose gradient code could not be decoded
 
         self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
-        self.recovered = [0] * devices
-        self.last_accepted: list[int | None] = [None] * devices  # the round
-        self.is_asynchronous = False  # true if any round was
-        self.counted = [0] * devices  # the rounds whose step used the device's update
-        self.staleness_sum = [0] * devices  # in rounds, over these steps
-        self.staleness: list[int | None] = [None] * devices  # in the last step; None if unused
+        self.recovered = [0] * devices  # how often the device has lost its estimator state
+        # The last round in which the device's reply was accepted.
+        self.last_accepted: list[int | None] = [None] * devices
+        self.is_asynchronous = False  # true if any round allowed stale updates
+        self.counted = [0] * devices  # the number of steps that used the device's update
+        self.staleness_sum = [0] * devices  # the ages in rounds of those updates, summed
+        # The age of the device's update in the last step; None if that step did not use one.
+        self.staleness: list[int | None] = [None] * devices
         # The `max_staleness` with which no reply would have expired before the next one arrived.
+        # It stays 0 until the device has an asynchronous or expired reply.
         self.needed_staleness = [0] * devices
-        self.last_answered: list[int | None] = [None] * devices  # the round, even if too late
-        self.reasons = [""] * devices  # for the last rejected or stray reply
+        # The round that the device's last asynchronous or expired reply answered.
+        self.last_answered: list[int | None] = [None] * devices
+        self.reasons = [""] * devices  # the reason for the last rejected or stray reply
+        # The sample counts, step counts and metrics that the device has reported about itself.
         self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
-        self.mismatched_builds: dict[str, str] = {}  # as in `RoundRecord`, with string keys
-        self.excluded: list[int] = []  # as of the last round
-        self.pending: list[int] = []  # likewise
+        self.mismatched_builds: dict[str, str] = {}  # keyed by the device id as a string
+        self.excluded: list[int] = []  # the ids of the banned devices
+        self.pending: list[int] = []  # the ids of the devices that were busy after the last round
 
         self.audited = 0  # the number of recomputed replies
-        self.state_bytes = 0  # as in `AuditRecord`
+        self.state_bytes = 0  # the size of the states that devices uploaded for audits
         self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
-        self.suspended: list[int] = []  # as in the last `AuditRecord`
+        self.suspended: list[int] = []  # the ids of the devices that still owe an audit their state
         self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
         self.updates = 0  # the replies that devices computed while they were not excluded
-        # As `RoundRecord.replies`, for each device's last measured reply.
+        # The distance and the latency of each device's last measured reply.
         self.measured: ReplyMeasures = {name: [None] * devices for name in ("distance", "seconds")}
 
         no_traffic = ByteCount(devices)
@@ -79,7 +86,7 @@ class Totals:
         self.seconds += record.seconds
         if record.round == 0 or self.simulated_seconds is not None:
             self.simulated_seconds = record.simulated_seconds
-        _add_to(self.phases, record.phases)
+        _accumulate(self.phases, record.phases)
 
         if record.skipped is not None:
             self.skipped += 1
@@ -135,7 +142,8 @@ class Totals:
         devices = []
         for device, counted in enumerate(self.counted):
             is_faulty = rejected[device] > accepted[device] or device in self.excluded
-            if 2 * counted < steps and not is_faulty:
+            is_rarely_used = counted < steps / 2
+            if is_rarely_used and not is_faulty:
                 devices.append(device)
         return devices
 
@@ -184,9 +192,9 @@ class Totals:
         return result
 
     def audit_summary(self, load: int) -> dict[str, Any]:
-        """The key `audit` of summary.json; `load` is the number of subsets in an update."""
-        searched = sum(rollback["recomputed"] for rollback in self.rollbacks)
-        updates = {"devices": self.updates, "audits": self.audited, "rollbacks": searched}
+        """The key `audit` of summary.json; each update takes `load` subset gradients."""
+        recomputed = sum(rollback["recomputed"] for rollback in self.rollbacks)
+        updates = {"devices": self.updates, "audits": self.audited, "rollbacks": recomputed}
         summary = {
             "replies": self.audited,
             "state_bytes": self.state_bytes,
@@ -212,7 +220,7 @@ class Totals:
     def _is_warm_up(self, record: RoundRecord) -> bool:
         """Return True if a skipped round has added a new device to the cache, before any step.
 
-        There are at most N such rounds, so they cannot hide an outage.
+        There is at most one such round per device, so warm-up rounds cannot hide an outage.
         """
         participation = record.participation
         is_sampled = participation.participants is not None
@@ -251,8 +259,10 @@ class Totals:
         for kind, counts in self.replies.items():
             for device in by_kind[kind]:
                 counts[device] += 1
-        invalid = record.participation.rejected.keys() - record.participation.excluded
-        self.updates += len(by_kind["accepted"]) + len(invalid)
+
+        # The replies of banned devices are rejected too, but do not count as computed updates.
+        invalid_ids = record.participation.rejected.keys() - record.participation.excluded
+        self.updates += len(by_kind["accepted"]) + len(invalid_ids)
         for device in by_kind["accepted"]:
             self.last_accepted[device] = record.round
             for name, numbers in record.replies.items():
@@ -331,11 +341,11 @@ class Totals:
             self.bytes = table["bytes"]
             self.device_bytes = table["devices"]
         for direction, counts in table.get("framing", {}).items():
-            _add_to(self.framing[direction], counts)
+            _accumulate(self.framing[direction], counts)
         for stream in table.get("streams", ()):
             sums = self.streams.setdefault(str(stream["devices"]), {"devices": stream["devices"]})
             for direction in _DIRECTIONS:
-                _add_to(sums.setdefault(direction, {}), stream[direction])
+                _accumulate(sums.setdefault(direction, {}), stream[direction])
 
     def bytes_to_json(self) -> dict[str, Any] | None:
         """All byte counts, as in a line of rounds.jsonl; None if there was no traffic."""
@@ -383,11 +393,14 @@ def _describe_suspension(
     device: int, findings: list[Finding], rollbacks: list[RollbackRecord]
 ) -> str:
     """Say whether a device that still owes its state may have left wrong updates in the model."""
-    suspended_in = max(
-        (each.round for each in findings if each.device == device and each.kind == "unanswered"),
-        default=0,
-    )
-    was_searched = any(device in each.devices and each.round > suspended_in for each in rollbacks)
+    suspension_rounds = [
+        finding.round
+        for finding in findings
+        if finding.device == device and finding.kind == "unanswered"
+    ]
+    last_suspension_round = max(suspension_rounds, default=0)
+    later_searches = [rollback for rollback in rollbacks if rollback.round > last_suspension_round]
+    was_searched = any(device in search.devices for search in later_searches)
     sentence = f"device {device} remains suspended, because it owes an audit its state"
     if was_searched:
         return f"{sentence}; the model has no unverified update from it"
@@ -411,7 +424,12 @@ def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -
 
 
 def staleness_advice(needed: int, max_staleness: int) -> str:
-    """Name the setting with which an update counts until the next one replaces it."""
+    """Return advice on how to keep a slow device's updates from expiring.
+
+    Args:
+        needed: The `max_staleness` with which each update counts until the next one replaces it.
+        max_staleness: The run's current setting.
+    """
     if not max_staleness:
         return (
             "the replies arrive after the grace period; raise or remove [devices] grace, or set "
@@ -428,21 +446,25 @@ def _has_traffic(counts: Bytes) -> bool:
 
 
 def _add_layers(sums: Mapping[str, Any], counts: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Add two sets of byte counts, totals or lists, keeping only the layers that both have."""
+    """Add two `Bytes` or two `DeviceBytes`, and keep only the layers that both have."""
     result = {}
     for direction, added in counts.items():
         previous = sums[direction]
         result[direction] = {
-            layer: _plus(previous[layer], added[layer]) for layer in previous if layer in added
+            layer: _add_elementwise(previous[layer], added[layer])
+            for layer in previous
+            if layer in added
         }
     return result
 
 
-def _plus(a: Any, b: Any) -> Any:
+def _add_elementwise(a: Any, b: Any) -> Any:
     """Add two numbers, or two lists element by element."""
-    return list(map(add, a, b)) if isinstance(a, list) else a + b
+    if isinstance(a, list):
+        return list(map(add, a, b))
+    return a + b
 
 
-def _add_to(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:
+def _accumulate(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:
     for name, number in numbers.items():
         sums[name] = sums.get(name, 0) + number
