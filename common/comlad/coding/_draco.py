@@ -3,6 +3,8 @@
 The codes are from Chen, Wang, Charles and Papailiopoulos, "DRACO: Byzantine-resilient Distributed
 Training via Redundant Gradients", ICML 2018. There are N devices and N data subsets. Each device
 computes r gradients of dimension Q, and the server corrects up to s = ⌊(r − 1)/2⌋ wrong vectors.
+A device's *task*, from 0 to N − 1, selects its r subsets. The `Coding` and `DecodableCoding`
+protocols document the methods of both codes.
 """
 
 from bisect import bisect_left
@@ -65,7 +67,7 @@ class DracoRepetition(Draco):
     def check(self, devices: int) -> None:
         divisors = [load for load in range(3, devices + 1) if devices % load == 0]
         position = bisect_left(divisors, self.load)
-        nearest = divisors[max(position - 1, 0) : position + 1]
+        nearest = divisors[max(position - 1, 0) : position + 1]  # the divisors around `load`
         suggestion = " or ".join(str(load) for load in nearest) if nearest else "more devices"
         hint = f"the devices form groups of that size, so try {suggestion}"
         require(self.load in divisors, "load", self.load, f"must be a divisor of {devices}", hint)
@@ -102,7 +104,7 @@ class DracoRepetition(Draco):
         groups = received.tasks // self.load
         # The largest absolute value in each vector, computed without copying the vectors.
         magnitudes = np.maximum(vectors.max(axis=1), -vectors.min(axis=1))
-        largest = float(received.state.get("largest", 0.0))
+        largest_magnitude = float(received.state.get("largest", 0.0))
         failed = DecodingResult(mean=None, suspects=(), state=received.state)
 
         majorities = []
@@ -111,11 +113,12 @@ class DracoRepetition(Draco):
             members = np.flatnonzero((groups == group) & np.isfinite(magnitudes))
             if len(members) <= max_byzantine:
                 return failed
-            # At most s members are Byzantine, so some honest member reaches the (s + 1)-th largest
-            # magnitude. Attackers therefore cannot inflate the rounding bound.
+            # At most s members are Byzantine, so the (s + 1)-th largest magnitude is no larger than
+            # that of some honest member. Attackers therefore cannot inflate the rounding bound.
             honest_magnitude = float(np.sort(magnitudes[members])[-1 - max_byzantine])
-            largest = max(largest, honest_magnitude)
-            vote = _vote(vectors[members], max_byzantine, bound=received.rounding * largest)
+            largest_magnitude = max(largest_magnitude, honest_magnitude)
+            rounding_bound = received.rounding * largest_magnitude
+            vote = _vote(vectors[members], max_byzantine, bound=rounding_bound)
             if vote is None:
                 return failed
             majorities.append(vote.majority)
@@ -125,7 +128,7 @@ class DracoRepetition(Draco):
         suspects = tuple(
             device for row, device in enumerate(received.devices) if row not in agreeing_rows
         )
-        return DecodingResult(mean, suspects, state={"largest": np.array(largest)})
+        return DecodingResult(mean, suspects, state={"largest": np.array(largest_magnitude)})
 
     def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
         return received.vectors
@@ -147,7 +150,7 @@ def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _Gr
         bound: τ, the largest difference between two honest vectors in any coordinate.
     """
 
-    def distances(vector: NDArray[np.float64]) -> NDArray[np.float64]:
+    def max_differences(vector: NDArray[np.float64]) -> NDArray[np.float64]:
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
     # First count only identical vectors as votes. If there are more than s copies, an honest device
@@ -159,17 +162,17 @@ def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _Gr
     ]
     # Otherwise, every vector within τ counts as a vote.
     if not supported_rows:
-        votes = [np.count_nonzero(distances(vector) <= bound) for vector in vectors]
+        votes = [np.count_nonzero(max_differences(vector) <= bound) for vector in vectors]
         supported_rows = [row for row, count in enumerate(votes) if count > max_byzantine]
     if not supported_rows:
         return None
 
-    is_unique = len(supported_rows) == 1
-    majority = (
-        vectors[supported_rows[0]] if is_unique else np.median(vectors[supported_rows], axis=0)
-    )
+    if len(supported_rows) == 1:
+        majority = vectors[supported_rows[0]]
+    else:
+        majority = np.median(vectors[supported_rows], axis=0)
     # A vector with enough votes is within τ of an honest one, and so within 2τ of all honest ones.
-    agrees = distances(majority) <= 2 * bound
+    agrees = max_differences(majority) <= 2 * bound
     if not agrees[supported_rows].all():
         return None
     return _GroupVote(majority, agrees)
@@ -230,18 +233,20 @@ class DracoCyclic(Draco):
     ) -> NDArray[np.float64]:
         dimension = gradients.shape[1]
         weights = reed_solomon_code(devices, self.load).weights
-        parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
-        coded = np.empty((len(rows), len(parts), dimension))
+        weight_parts = (weights.real, weights.imag) if self.values == "complex" else (weights.real,)
+        coded = np.empty((len(rows), len(weight_parts), dimension))
 
         batch_size = max(1, _MAX_COPIED_VALUES // dimension)
         for start in range(0, len(rows), batch_size):
             batch = rows[start : start + batch_size]
-            sums = np.zeros((len(parts), len(batch), dimension))  # summing in `coded` is 2× slower
+            sums = np.zeros(
+                (len(weight_parts), len(batch), dimension)
+            )  # summing in `coded` is 2× slower
             # Add one term at a time. A matrix product could round a row differently depending on
             # the number of rows, and the result must not depend on the other tasks.
             for t, members in enumerate(batch.T):
                 selected = gradients.take(members, axis=0)
-                for total, part in zip(sums, parts, strict=True):
+                for total, part in zip(sums, weight_parts, strict=True):
                     np.add(total, part[t] * selected, out=total)
             coded[start : start + batch_size] = sums.swapaxes(0, 1)
         return coded.reshape(len(rows), -1)
@@ -259,13 +264,13 @@ class DracoCyclic(Draco):
         code = reed_solomon_code(received.device_count, self.load)
         missing = np.setdiff1d(np.arange(code.n), received.tasks)
         with np.errstate(over="ignore", invalid="ignore"):
-            strict = scale_rows(code, self._rows(received), missing, self.tolerance)
+            strict = scale_rows(code, self._rows_by_task(received), missing, self.tolerance)
         failed = DecodingResult(mean=None, suspects=(), state=received.state)
         if strict is None:
             return failed
 
-        largest = max(strict.unscaled_norm, float(received.state.get("largest", 0.0)))
-        lenient = strict.with_tolerance(received.rounding, largest_norm=largest)
+        largest_norm = max(strict.unscaled_norm, float(received.state.get("largest", 0.0)))
+        lenient = strict.with_tolerance(received.rounding, largest_norm=largest_norm)
         # A failed search is slow, so skip the strict tolerance if it failed in the last round.
         skips_strict = lenient is strict or received.state.get("inexact")
         tolerance_levels = [lenient] if skips_strict else [strict, lenient]
@@ -288,7 +293,7 @@ class DracoCyclic(Draco):
         mean = np.asarray(fit.mean.real * strict.scale, np.float64)
         state = {
             "suspects": suspects,
-            "largest": np.array(largest),
+            "largest": np.array(largest_norm),
             "inexact": np.array(fit.distance > strict.max_distance),
         }
         return DecodingResult(mean, tuple(suspects.tolist()), state)
@@ -300,15 +305,15 @@ class DracoCyclic(Draco):
         dimension = received.vectors.shape[1] // 2
         return received.vectors[:, :dimension]
 
-    def _rows(self, received: ReceivedVectors) -> ComplexArray:
+    def _rows_by_task(self, received: ReceivedVectors) -> ComplexArray:
         """Arrange the received vectors by task as complex rows, shape (N, Q).
 
         The rows of missing devices are zero.
         """
-        real = self.unbiased_estimates(received)
-        dimension = real.shape[1]
+        real_parts = self.unbiased_estimates(received)  # the first Q values of each vector
+        dimension = real_parts.shape[1]
         rows = np.zeros((received.device_count, dimension), np.complex128)
-        rows.real[received.tasks] = real
+        rows.real[received.tasks] = real_parts
         if self.values == "complex":
             rows.imag[received.tasks] = received.vectors[:, dimension:]
         return rows

@@ -168,11 +168,12 @@ def _weights(n: int, load: int) -> ComplexArray:
     # is 10^17 for n = 100 and load = 41. Multiplying from the middle outward avoids overflow.
     middle = (load - 1) // 2
     t = np.arange(middle, load - 1)
+    # The ratio |c_{t+1}| / |c_t| for each t in the upper half. The lower half is its mirror image.
     ratios = np.sin(np.pi * (load - 1 - t) / n) / np.sin(np.pi * (t + 1) / n)
-    falling = np.cumprod(ratios)
+    upper_moduli = np.cumprod(ratios)
     moduli = np.ones(load)
-    moduli[middle + 1 :] = falling
-    moduli[: len(falling)] = falling[::-1]
+    moduli[middle + 1 :] = upper_moduli
+    moduli[: len(upper_moduli)] = upper_moduli[::-1]
 
     weights: ComplexArray = moduli.astype(np.complex128)
     if (n - load) % 2 == 1:  # with an even m, frequency zero is off-center

@@ -38,6 +38,7 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     if count == 0:
         return [b""] * rows
 
+    # The rows are processed as one flat array, in which `[::count]` selects the start of each row.
     flat = indices.ravel()
     gaps = flat - 1
     gaps[1:] -= flat[:-1]
@@ -60,7 +61,7 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     # Write the high bits in unary, which only requires setting the final 1 of each number. A unary
     # number takes one bit more than its value. The running sum of these lengths, starting just
     # before the row's unary part, is therefore the position of each 1 in the flattened `bits`.
-    positions = gaps
+    positions = gaps  # computed in place
     positions += 1
     positions[::count] += np.arange(unary_start - 1, bits.size - 1, 8 * row_bytes)
     positions_by_row = positions.reshape(rows, count)
@@ -101,7 +102,9 @@ def decode_rows(codes: Sequence[bytes], count: int, dimension: int) -> Indices:
 
     largest = max(indices[:, -1].tolist())
     if largest >= dimension:
-        raise _error(f"index {largest} is out of range for a vector of {dimension} coordinates")
+        raise _indices_error(
+            f"index {largest} is out of range for a vector of {dimension} coordinates"
+        )
     return indices
 
 
@@ -109,11 +112,13 @@ def _to_bit_rows(codes: Sequence[bytes], max_bytes: int) -> NDArray[np.uint8]:
     """The bits of each code as a row, padded with zeros to the longest code."""
     size = max(map(len, codes))
     if size > max_bytes:
-        raise _error(f"expected at most {max_bytes} bytes of indices, but got {size}", "wrong-size")
+        raise _indices_error(
+            f"expected at most {max_bytes} bytes of indices, but got {size}", "wrong-size"
+        )
 
     padded = np.array(codes, f"S{max(size, 1)}")
     if padded.tolist() != list(codes):  # `tolist` drops trailing zero bytes
-        raise _error("the Rice code of the indices ends with a zero byte")
+        raise _indices_error("the Rice code of the indices ends with a zero byte")
     return np.unpackbits(padded.view(np.uint8), bitorder="little").reshape(len(codes), -1)
 
 
@@ -126,7 +131,7 @@ def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
     rows, columns = bits.shape
     flat_positions = bits.ravel().view(bool).nonzero()[0]
     if len(flat_positions) != rows * count:
-        raise _error(
+        raise _indices_error(
             f"expected {rows * count} indices, but got {len(flat_positions)}", "wrong-size"
         )
 
@@ -134,9 +139,10 @@ def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
     if rows > 1 and count > 0:
         row_starts = np.arange(0, bits.size, columns)
         positions -= row_starts[:, None]
-        # The total is also right if one code has too few indices and another has too many.
+        # The total count can be right even if one code has too few indices and another has too
+        # many. Some positions then lie outside their row.
         if positions[:, 0].min() < 0 or positions[:, -1].max() >= columns:
-            raise _error(f"expected {count} indices in every Rice code", "wrong-size")
+            raise _indices_error(f"expected {count} indices in every Rice code", "wrong-size")
     return positions
 
 
@@ -153,8 +159,8 @@ def mean_index_bits(dimension: int, count: int) -> float:
     """
     width = rice_parameter(dimension, count)
     # The probability that a gap is at least 2^w, so that its unary part continues for another bit.
-    continues = (1 - count / dimension) ** (1 << width)
-    unary_bits = 1 / (1 - continues)
+    continue_probability = (1 - count / dimension) ** (1 << width)
+    unary_bits = 1 / (1 - continue_probability)
     return count * (width + unary_bits)
 
 
@@ -179,5 +185,5 @@ def _code_bytes(end: int, count: int, width: int) -> int:
     return (bit_count + 7) // 8
 
 
-def _error(message: str, code: ErrorCode = "invalid-value") -> MessageError:
+def _indices_error(message: str, code: ErrorCode = "invalid-value") -> MessageError:
     return MessageError(message, key="indices", code=code)

@@ -17,7 +17,7 @@ from comlad.errors import ConfigError
 
 # Some commands take no experiment file, but accept a few of its keys through --set. This maps each
 # of those experiment keys to its name in --set. It is None for all other commands.
-Settings = Mapping[str, str] | None
+SettableKeys = Mapping[str, str] | None
 # A row of _aliases.toml, whose header describes the keys.
 _Alias = Mapping[str, Any]
 
@@ -26,7 +26,11 @@ _ALIAS_CUTOFF = 0.8
 
 
 def unknown_name_error(
-    what: str, name: str, known: Iterable[str], table: str = "", settings: Settings = None
+    category: str,
+    name: str,
+    known: Iterable[str],
+    table: str = "",
+    settable_keys: SettableKeys = None,
 ) -> ConfigError:
     """Build the error for an unknown name, with a suggestion.
 
@@ -34,19 +38,19 @@ def unknown_name_error(
     case, separators or British spelling. Otherwise the code is "unknown-name".
 
     Args:
-        what: "key", "option", "command", "family", or a type of component such as "aggregator".
+        category: "key", "option", "command", "family", or a type of component such as "aggregator".
         name: The name that the user wrote.
         known: The names that are valid in its place.
         table: The table that contains an unknown key.
-        settings: The experiment keys of a command that takes no experiment file.
+        settable_keys: The experiment keys of a command that takes no experiment file.
     """
     names = sorted(known)
     normalized = _normalized(name)
-    key = name if what in ("key", "option") else "kind"
-    problem = f"unknown {what} {name!r}"
+    key = name if category in ("key", "option") else "kind"
+    problem = f"unknown {category} {name!r}"
 
     spellings = {_normalized(known_name): known_name for known_name in names}
-    advice = _advice_by_alias(what, name, known=names, table=table, settings=settings)
+    advice = _advice_by_alias(category, name, known=names, table=table, settable_keys=settable_keys)
     for spelling, known_name in spellings.items():
         advice[spelling] = f"use {known_name!r}"
     if normalized in advice:
@@ -54,9 +58,9 @@ def unknown_name_error(
 
     # Treat the name as a misspelled alias only if no known name is a closer match.
     closest_known = get_close_matches(normalized, spellings, n=1)
-    closest = get_close_matches(normalized, advice, n=1, cutoff=_ALIAS_CUTOFF)
-    if closest and closest != closest_known:
-        hint = advice[closest[0]]
+    closest_name_or_alias = get_close_matches(normalized, advice, n=1, cutoff=_ALIAS_CUTOFF)
+    if closest_name_or_alias and closest_name_or_alias != closest_known:
+        hint = advice[closest_name_or_alias[0]]
     elif closest_known:
         hint = f"did you mean {spellings[closest_known[0]]!r}? Choose from {', '.join(names)}"
     elif names:
@@ -78,7 +82,7 @@ def check_renamed_value(key: str, value: object, choices: Collection[object]) ->
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option or command."""
 
-    settings: Settings = None
+    settings: SettableKeys = None
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         args = sys.argv[1:] if args is None else list(args)
@@ -92,10 +96,13 @@ class OptionParser(ArgumentParser):
             option, _, _ = word.partition("=")
             is_known = any(name.startswith(option) for name in known)  # it may be abbreviated
             if re.fullmatch(r"--\S+", option) and not is_known:
-                self.error(str(unknown_name_error("option", option, known, settings=self.settings)))
+                self.error(
+                    str(unknown_name_error("option", option, known, settable_keys=self.settings))
+                )
         return super().parse_known_args(args, namespace)
 
     def _check_value(self, action: Action, value: Any) -> None:
+        """Override argparse's check of `choices`, to suggest a name for an unknown subcommand."""
         commands = action.choices or ()
         if action.nargs == PARSER and value not in commands:
             self.error(str(unknown_name_error("command", value, commands)))
@@ -113,7 +120,7 @@ def _normalized(name: str) -> str:
 
 
 def _advice_by_alias(
-    what: str, name: str, known: Collection[str], table: str, settings: Settings
+    category: str, name: str, known: Collection[str], table: str, settable_keys: SettableKeys
 ) -> dict[str, str]:
     """Map each normalized alias to the advice that ends its error message.
 
@@ -121,18 +128,23 @@ def _advice_by_alias(
     """
     aliases = _read_aliases()
     advice: dict[str, str] = {}
-    if what in ("key", "option"):
+    if category in ("key", "option"):
         advice = _key_advice(
-            aliases["key"], what=what, name=name, known=known, table=table, settings=settings
+            aliases["key"],
+            category=category,
+            name=name,
+            known=known,
+            table=table,
+            settable_keys=settable_keys,
         )
-    if what == "key":
+    if category == "key":
         for removed in aliases["removed"]:
             if removed["table"] == table:
                 for old in removed["old"]:
                     advice[_normalized(old)] = f"delete it, because {removed['reason']}"
         return advice
 
-    for alias in aliases.get(what, ()):
+    for alias in aliases.get(category, ()):
         replacements = [new for new in alias.get("new", ()) if new in known]
         if "set" in alias:
             text = f"set {alias['set']}"
@@ -148,11 +160,11 @@ def _advice_by_alias(
 def _key_advice(
     aliases: Sequence[_Alias],
     *,
-    what: str,
+    category: str,
     name: str,
     known: Collection[str],
     table: str,
-    settings: Settings,
+    settable_keys: SettableKeys,
 ) -> dict[str, str]:
     """Map each normalized alias of an experiment key to the advice that ends its error message.
 
@@ -171,26 +183,27 @@ def _key_advice(
 
         local_keys = [key for key in _keys_for(table, alias["new"]) if key in known]
         is_same_table = table != "" and target_table == table
+        # An alias with the flag "here" gives advice only where its replacement is valid.
         points_elsewhere = not alias.get("here") and not is_same_table
         for old in old_names:
             if local_keys and "text" in alias:
                 advice[old] = alias["text"]
             elif local_keys:
                 advice[old] = f"use {local_keys[0]!r}{_note_suffix(alias)}"
-            elif settings and target in settings:
-                advice[old] = f"use --set {settings[target]}=VALUE"
-            elif settings is None and points_elsewhere:
-                advice.setdefault(old, _how_to_set(target, what, known) + _note_suffix(alias))
+            elif settable_keys and target in settable_keys:
+                advice[old] = f"use --set {settable_keys[target]}=VALUE"
+            elif settable_keys is None and points_elsewhere:
+                advice.setdefault(old, _how_to_set(target, category, known) + _note_suffix(alias))
     return advice
 
 
-def _how_to_set(dotted_key: str, what: str, known: Collection[str]) -> str:
+def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
     """Tell the user how to set an experiment key that is not valid at the place of the error."""
     if "--set" in known:
         return f"use --set {dotted_key}=VALUE"
     table, _, key = dotted_key.rpartition(".")
     place = f"[{table}] {key}" if table else f"the top-level key {key}"
-    if what == "option":
+    if category == "option":
         return f"set {place} in the experiment file"
     return f"use {place}"
 

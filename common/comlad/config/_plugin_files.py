@@ -41,7 +41,7 @@ from comlad.errors import ConfigError
 
 
 class _LoadedFile(NamedTuple):
-    digests: dict[str, bytes]  # the `source_digests` when the file was executed
+    digests: dict[str, bytes]  # the SHA-256 of the file and its local imports when it was executed
     module: ModuleType
 
 
@@ -88,9 +88,9 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     """
 
     def load(key: str, reference: str) -> str:
-        path, name = _split(key, reference)
+        path, name = _split_reference(key, reference)
         with error_context(f"{key} = {reference!r}:"):
-            return _load(key, (directory or Path()) / path, name)
+            return _load_reference(key, (directory or Path()) / path, name)
 
     return _replace_references(tables, load)
 
@@ -108,9 +108,8 @@ def loaded_function(reference: str) -> Callable[..., Any]:
     if reference not in _loaded_members:
         file, _, name = reference.rpartition(":")
         if Path(file) in _loaded_files:
-            _checked_member(
-                "function", Path(file), name
-            )  # raises a better error for an unknown name
+            # If the file does not define the function, this call raises a more specific error.
+            _checked_member("function", Path(file), name)
         raise _not_loaded("function", reference)
     return _loaded_members[reference]
 
@@ -140,17 +139,17 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
     """
     digests: dict[str, bytes] = {}
     for root, name, digest in _source_files(tables):
-        first_digest = digests.setdefault(name, digest)
+        first_digest = digests.setdefault(name, digest)  # stores `digest` if the name is new
         if first_digest != digest:
             message = f"two plug-in files are named {name}, so devices cannot tell them apart"
             raise ConfigError(f"{message}; rename {root / name}", code="conflict")
 
-    def relative(key: str, reference: str) -> str:
-        file, _ = _split(key, reference)
+    def make_relative(key: str, reference: str) -> str:
+        file, _ = _split_reference(key, reference)
         root = import_root(Path(file))
         return Path(reference).relative_to(root).as_posix()
 
-    return _replace_references(tables, relative), digests
+    return _replace_references(tables, make_relative), digests
 
 
 def load_server_references(
@@ -171,7 +170,7 @@ def load_server_references(
     """
 
     def load(key: str, reference: str) -> str:
-        file, name = _split(key, reference)
+        file, name = _split_reference(key, reference)
         is_inside = not file.startswith("/") and ".." not in PurePath(file).parts
         require(is_inside, key, reference, "must be inside a --code directory")
         path = _find_in_code_directories(file, digests.get(file), directories).resolve()
@@ -184,7 +183,7 @@ def load_server_references(
                 message = f"{imported}, which {file} imports, differs from the server's file"
                 fix = "copy the server's version there"
                 raise ConfigError(f"{message}; {fix}", key="--code", code="mismatch")
-        return _load(key, path, name)
+        return _load_reference(key, path, name)
 
     return _replace_references(tables, load)
 
@@ -194,7 +193,7 @@ def _source_files(tables: Any) -> list[_SourceFile]:
     sources: list[_SourceFile] = []
 
     def collect(key: str, reference: str) -> None:
-        file, _ = _split(key, reference)
+        file, _ = _split_reference(key, reference)
         path = Path(file)
         if path not in _loaded_files:
             raise _not_loaded(key, reference)
@@ -222,7 +221,7 @@ def _replace_references(tables: Any, replace: Callable[[str, str], object]) -> A
     return tables
 
 
-def _split(key: str, reference: str) -> tuple[str, str]:
+def _split_reference(key: str, reference: str) -> tuple[str, str]:
     """Split the reference "FILE.py:NAME" into the file and the name."""
     path, _, name = reference.rpartition(":")
     if not path.endswith(".py") or not name:
@@ -254,7 +253,7 @@ def _find_in_code_directories(file: str, digest: bytes | None, directories: Sequ
     raise ConfigError(message, key="--code", code="missing")
 
 
-def _load(key: str, path: PurePath, name: str) -> str:
+def _load_reference(key: str, path: PurePath, name: str) -> str:
     """Load the class or function `name` from a file, and return its absolute reference.
 
     For the key `data`, the name may contain {device}. The functions for the devices 0, 1, 2, … are
@@ -287,16 +286,17 @@ def _checked_member(key: str, path: Path, name: str) -> Any:
     module = _loaded_files[path].module
     members = vars(module)
     is_suitable = _is_component if key == "kind" else callable
-    what = "dataclass" if key == "kind" else "function"
+    category = "dataclass" if key == "kind" else "function"
 
     if name not in members:
         choices = []
         for member_name, member in members.items():
             if is_suitable(member) and getmodule(member) is module:
                 choices.append(member_name)
-        raise ConfigError(f"{path}: {unknown_name_error(what, name, choices)}", code="unknown-name")
+        problem = unknown_name_error(category, name, choices)
+        raise ConfigError(f"{path}: {problem}", code="unknown-name")
     if not is_suitable(members[name]):
-        raise ConfigError(f"{name} in {path} is not a {what}", code="wrong-type")
+        raise ConfigError(f"{name} in {path} is not a {category}", code="wrong-type")
     return members[name]
 
 
@@ -310,7 +310,7 @@ def _load_module(path: Path) -> ModuleType:
     digests = source_digests(path)
     if path in _loaded_files and _loaded_files[path].digests == digests:
         return _loaded_files[path].module
-    _forget_edited(path, {root / name: digest for name, digest in digests.items()})
+    _evict_stale_modules(path, {root / name: digest for name, digest in digests.items()})
 
     # Extend the search path, so that the file's imports and spawned processes find its neighbors.
     for directory in (str(root), str(path.parent)):
@@ -340,7 +340,7 @@ def _load_error(path: Path, error: BaseException) -> ConfigError:
     return ConfigError(message, code="unreadable")
 
 
-def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
+def _evict_stale_modules(path: Path, files: Mapping[Path, bytes]) -> None:
     """Remove modules from `sys.modules` if they may be older than their files.
 
     Args:
@@ -352,6 +352,7 @@ def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
         for name, digest in loaded.digests.items():
             loaded_digests[import_root(loaded_path) / name] = digest
 
+    # A file that was never loaded does not count as edited.
     is_edited = any(loaded_digests.get(file, digest) != digest for file, digest in files.items())
     if is_edited:
         stale = {str(file) for file in files}
@@ -368,7 +369,8 @@ def _forget_edited(path: Path, files: Mapping[Path, bytes]) -> None:
 
 def _execute_as_module(path: Path, root: Path) -> ModuleType:
     """Execute a file, under its importable name if it has one."""
-    if path.parent != root:
+    is_in_package = path.parent != root
+    if is_in_package:
         parts = path.relative_to(root).with_suffix("").parts
         package = parts[0]
         if _import_spec(package, root / package / _INIT) is None:

@@ -43,7 +43,7 @@ class Registry(Generic[T]):
         self.group = f"comlad.{family}"
         self.protocol = protocol
         self.builtin = dict(builtin)
-        # `admit` adds custom classes here. Other processes cannot look them up.
+        # The classes that `admit` has registered, by kind. Other processes cannot look them up.
         self.admitted: dict[str, type[T]] = {}
 
     def kinds(self) -> list[str]:
@@ -70,7 +70,7 @@ class Registry(Generic[T]):
         if kind in self.admitted:
             return self.admitted[kind]
         if is_reference(kind):
-            return self._checked(kind, loaded_class(kind))
+            return self._validated_class(kind, loaded_class(kind))
 
         entries = self._entry_points()
         if kind not in entries:
@@ -80,7 +80,7 @@ class Registry(Generic[T]):
         except Exception as error:
             message = f"the plug-in {kind!r} in {self.group} cannot be loaded: {error}"
             raise ConfigError(message, key="kind", code="unreadable") from error
-        return self._checked(kind, component)
+        return self._validated_class(kind, component)
 
     def read(self, table: Mapping[str, object], also: Collection[str] = ()) -> T:
         """Construct a component from a table that contains its `kind` and its parameters.
@@ -118,9 +118,9 @@ class Registry(Generic[T]):
         """
         try:
             self.kind_of(component)
-        except ConfigError:
+        except ConfigError:  # the class has no kind yet
             kind = f"{type(component).__module__}.{type(component).__qualname__}"
-            self.admitted[kind] = self._checked(kind, type(component))
+            self.admitted[kind] = self._validated_class(kind, type(component))
 
     def with_defaults(self, table: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
         """Return a copy of a component's table, with unset parameters filled in from `known`.
@@ -137,9 +137,9 @@ class Registry(Generic[T]):
 
         defaults = {}
         for field in fields(self.lookup(kind)):  # type: ignore[arg-type]
-            has_value = field.default is not MISSING and field.default is not None
+            has_default = field.default is not MISSING and field.default is not None
             has_factory = field.default_factory is not MISSING
-            if field.name in known and not has_value and not has_factory:
+            if field.name in known and not has_default and not has_factory:
                 defaults[field.name] = known[field.name]
         return {**defaults, **table}
 
@@ -163,7 +163,7 @@ class Registry(Generic[T]):
         message = f"{component!r} is not registered as one of the {self.family}"
         raise ConfigError(message, key="kind", code="unknown-name")
 
-    def _checked(self, kind: str, component: object) -> type[T]:
+    def _validated_class(self, kind: str, component: object) -> type[T]:
         """Return a custom class; raises ConfigError if it is not a valid component."""
         with error_context(f"kind = {kind!r}:"):
             if not (isinstance(component, type) and is_dataclass(component)):
@@ -212,7 +212,8 @@ def _check_fields(component: type[Any]) -> None:
     slots = attributes.get("__slots__", ())
     for field in fields(component):
         name = field.name
-        if name in attributes and name not in declared and name not in slots:
+        is_plain_class_attribute = name in attributes and name not in declared and name not in slots
+        if is_plain_class_attribute:
             raise ConfigError(
                 f"{name} = {attributes[name]!r} has no effect; annotate it as "
                 f"`{name}: TYPE = …` and decorate the class with @dataclass(frozen=True)"
@@ -221,6 +222,7 @@ def _check_fields(component: type[Any]) -> None:
 
 def _check_methods(component: type[Any], protocol: type[Any]) -> None:
     """Raise ConfigError unless the class implements the protocol with matching signatures."""
+    # The error names the public module: "comlad.attacks" for "comlad.attacks._protocol".
     public_module, _, _ = protocol.__module__.partition("._")
     interface = f"{public_module}.{protocol.__name__}"
     members = {field.name for field in fields(component)}

@@ -10,7 +10,7 @@ from typing import Any
 from comlad.config._checks import read_file, require
 from comlad.errors import ConfigError
 
-_DROPS_PARAMETERS = "Changing a kind drops the parameters that the new kind lacks"
+_DEFAULT_SET_NOTE = "Changing a kind drops the parameters that the new kind lacks"
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -21,17 +21,19 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not valid TOML: {error}", code="unreadable") from error
 
 
-def add_change_options(parser: ArgumentParser, note: str = _DROPS_PARAMETERS) -> None:
+def add_change_options(parser: ArgumentParser, note: str = _DEFAULT_SET_NOTE) -> None:
     """Add the options --set and --start-from to a parser.
 
     Both options append a `table.key=value` assignment to the list `set` of the parsed arguments.
     `note` is a sentence that is inserted into the help text of --set.
     """
-    text = (
+    set_help = (
         "override a setting of the experiment, such as coding.load=1; may be repeated. "
         f"{note}; paths are relative to the experiment file"
     )
-    parser.add_argument("--set", action="append", default=[], metavar="TABLE.KEY=VALUE", help=text)
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="TABLE.KEY=VALUE", help=set_help
+    )
     parser.add_argument(
         "--start-from",
         dest="set",

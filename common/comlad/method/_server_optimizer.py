@@ -12,7 +12,7 @@ from comlad.method._aggregator import Skipped
 from comlad.process.memory import patched
 from comlad.steps import Adam, Sgd, Step, StepState, blocks
 
-# A smaller sum of float32 squares may have lost terms to underflow.
+# If a sum of float32 squares is below this value, some terms may have underflowed to zero.
 _MIN_EXACT_SQUARE = 1e-25
 
 
@@ -22,7 +22,7 @@ class Stepped(NamedTuple):
     model: Vector
     state: StepState
     norm: float  # ‖x_{t+1} − x_t‖₂; infinite if its square overflows
-    changed: NDArray[Any] | None  # the ascending coordinates that differ; None after a dense step
+    changed: NDArray[Any] | None  # the changed coordinates, ascending; None after a dense step
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,26 +60,27 @@ class ServerOptimizer:
             The step, or `Skipped` if the new model or the new state would not be finite.
         """
         step = self.step
-        old = model if columns is None else model[columns]
+        old_values = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
         is_copy = rounded is not aggregate
         # Only these exact types support `out`; a custom subclass may override `__call__`.
         if (may_overwrite or is_copy) and (type(step) is Sgd or type(step) is Adam):
-            new, new_state = step(old, rounded, round, state, out=rounded)
+            new_values, new_state = step(old_values, rounded, round, state, out=rounded)
         else:
-            new, new_state = step(old, rounded, round, state)
-            new = new.astype(model.dtype, copy=False)
+            new_values, new_state = step(old_values, rounded, round, state)
+            new_values = new_values.astype(model.dtype, copy=False)
 
-        norm = _distance(old, new)
-        is_model_finite = isfinite(norm) or is_finite(new)  # a finite norm implies a finite model
+        norm = _distance(old_values, new_values)
+        # A finite norm implies a finite model, which saves a scan.
+        is_model_finite = isfinite(norm) or is_finite(new_values)
         is_state_finite = all(is_finite(array) for array in new_state.values())
         if not (is_model_finite and is_state_finite):
             return Skipped("the new model or the server optimizer's state would not be finite")
 
         if columns is None:
-            return Stepped(new, new_state, norm, changed=None)
-        new_model = patched(model, columns, new)
-        return Stepped(new_model, new_state, norm, changed=columns[new != old])
+            return Stepped(new_values, new_state, norm, changed=None)
+        new_model = patched(model, columns, new_values)
+        return Stepped(new_model, new_state, norm, changed=columns[new_values != old_values])
 
 
 def is_finite(array: Vector) -> bool:
