@@ -90,6 +90,7 @@ def attack(
     honest = HonestVectors(lambda: honest_matrix)
     honest_count, width = honest_matrix.shape
     byzantine_matrix = np.empty((f, width), honest_matrix.dtype)
+    own_vectors: NDArray[Any]
     if own is None:
         own_vectors = np.broadcast_to(honest.mean, byzantine_matrix.shape)
     else:
