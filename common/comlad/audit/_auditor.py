@@ -530,4 +530,4 @@ def _seeded_generators(seed: int) -> Callable[[int], Generator]:
     """A function that returns the random generator of each round, as determined by the seed."""
     key = rng.server_generator(seed, rng.RandomStream.AUDIT).bytes(16)
     generator = rng.device_generator(key, rng.Purpose.SAMPLING, 0)
-    return partial(rng.restart, generator, key, rng.Purpose.SAMPLING)
+    return partial(rng.reset_generator, generator, key, rng.Purpose.SAMPLING)
