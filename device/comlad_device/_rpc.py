@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from datetime import timedelta
+from types import TracebackType
 from typing import Any, Self
 
 import grpc
@@ -38,12 +39,13 @@ _MAX_REMAINING_S = 1e9
 class TrainStream:
     """The device's end of the Train stream, to be used with `async with`.
 
-    If the stream ends within the block, the block raises an AioRpcError with the server's status.
+    If `read` reaches the end of the stream, the `async with` statement raises an AioRpcError with
+    the server's status.
     """
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
-        self.token = b""  # from the Welcome; authorizes downloads
+        self.token = b""  # from the `Welcome` message; authorizes downloads
         self._call: _Call = channel.stream_stream(f"/{_SERVICE.full_name}/Train")()
         # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
@@ -54,12 +56,18 @@ class TrainStream:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
         try:
-            has_ended = isinstance(error, StopAsyncIteration)
+            has_ended_cleanly = isinstance(error, StopAsyncIteration)
             has_failed = isinstance(error, grpc.aio.AioRpcError) and self._call.done()
-            if has_ended or has_failed:
-                raise await self._error() from error
+            if has_ended_cleanly or has_failed:
+                status_error = await self._status_error()
+                raise status_error from error
         finally:
             self._call.cancel()
 
@@ -72,11 +80,18 @@ class TrainStream:
             logger.debug("a message was not sent: %s", error)
 
     def read(self) -> Awaitable[bytes]:
+        """Receive the next message.
+
+        Raises:
+            StopAsyncIteration: The server has ended the stream with the status OK.
+            grpc.aio.AioRpcError: The stream has failed.
+        """
         return anext(self._messages)
 
     async def finish(self) -> None:
-        """Wait for the end of the stream after Finished; the server counts the bytes until then.
+        """Wait for the server to end the stream. Call this after the `Finished` message.
 
+        The server keeps counting the connection's bytes until the stream ends.
         Some proxies, such as Traefik, withhold the end until the device has half-closed the stream.
         The device still waits briefly before it does so. An immediate half-close would race with
         the server's final byte count, which would then differ from run to run.
@@ -84,20 +99,27 @@ class TrainStream:
         await asyncio.wait([self.ended], timeout=_HALF_CLOSE_S)
         with suppress(grpc.aio.BaseError):  # the stream may end in the meantime
             await self._call.done_writing()  # sends nothing if it has already ended
-        await self._call.code()
+        await self._wait_for_end()
+
+    async def _wait_for_end(self) -> None:
+        await self._call.code()  # the status code is available only once the call has ended
 
     def _save_status(self, _: Any) -> None:
         """Save the server's status before a failed write makes gRPC replace it with INTERNAL."""
         if not self.ended.done():
             self.ended.set_result(None)
+        # gRPC's accessors are coroutines, but this callback is synchronous and cannot await them.
         code = _result_now(self._call.code())
         details = _result_now(self._call.details()) or ""
-        if code is not None and (code != grpc.StatusCode.INTERNAL or is_error_page(details)):
+        # INTERNAL normally comes from a failed write. It can also stand for a proxy's HTTP error
+        # page, which the user needs to know about.
+        is_from_failed_write = code == grpc.StatusCode.INTERNAL and not is_error_page(details)
+        if code is not None and not is_from_failed_write:
             self._status = code, details
 
-    async def _error(self) -> grpc.aio.AioRpcError:
-        """The error with which the stream ended; UNAVAILABLE if the connection broke."""
-        await self._call.code()
+    async def _status_error(self) -> grpc.aio.AioRpcError:
+        """The error with which the stream ended; UNAVAILABLE if the server sent no error."""
+        await self._wait_for_end()
         for _ in range(_STATUS_POLLS):
             if self._status is not None:
                 break
@@ -105,6 +127,7 @@ class TrainStream:
 
         code, details = self._status or (grpc.StatusCode.UNAVAILABLE, "the connection broke")
         if code == grpc.StatusCode.OK:
+            # The stream ended before the `Finished` message, so report a lost connection.
             code = grpc.StatusCode.UNAVAILABLE
         empty = grpc.aio.Metadata()
         return grpc.aio.AioRpcError(code, empty, empty, details or "the stream ended")
@@ -121,37 +144,61 @@ def _result_now(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 def fetch_dataset(
-    channel: grpc.aio.Channel, token: bytes, digest: DatasetDigest, offset: int, what: str
+    channel: grpc.aio.Channel, token: bytes, digest: DatasetDigest, offset: int, label: str
 ) -> AsyncIterator[bytes]:
-    """Yield the dataset's chunks from `offset` on; raise MessageError if it is too large."""
+    """Yield the chunks of a dataset. The caller must verify their SHA-256 digest.
+
+    Args:
+        channel: The channel to the server.
+        token: The token from the `Welcome` message, which authorizes the download.
+        digest: The SHA-256 digest and size that the server announced.
+        offset: The number of bytes to skip, because they have already arrived.
+        label: The name of the download in log lines.
+
+    Raises:
+        MessageError: The server sends more bytes than it announced.
+        grpc.aio.AioRpcError: The call fails.
+    """
     request = pb.FetchDatasetRequest(sha256=digest.sha256, token=token, offset=offset)
-    log = TransferLog(f"downloading the {what}", digest.size, offset)
+    log = TransferLog(f"downloading the {label}", digest.size, offset)
     return _fetch(channel, "FetchDataset", request, limit=digest.size - offset, log=log)
 
 
 async def fetch_estimator_state(
     stream: TrainStream, group: DeviceGroup, assignment: Assignment, slot: int
 ) -> StateVectors | None:
-    """Download the estimator state of `group.devices[slot]`; None if the round has closed."""
+    """Download the estimator state of `group.devices[slot]`.
+
+    Returns:
+        The state's vectors by name, each of shape (width,). None if the round has closed.
+
+    Raises:
+        MessageError: The state is too large, is malformed, or lacks a vector.
+        grpc.aio.AioRpcError: The call fails.
+    """
     estimator = group.method.estimator
     width = group.method.width
     request = pb.FetchEstimatorStateRequest(
         device_id=group.devices[slot], plan_id=assignment.plan_id, token=stream.token
     )
-    vectors = estimator.state_size.server
-    limit = estimator_state_bound(width, vectors)
-    size = vectors * width * np.dtype(group.method.dtype).itemsize
-    log = TransferLog("downloading the estimator state", size)
+    vector_count = estimator.state_size.server
+    max_message_bytes = estimator_state_bound(width, vector_count)
+    payload_bytes = vector_count * width * np.dtype(group.method.dtype).itemsize
+    log = TransferLog("downloading the estimator state", payload_bytes)
 
-    chunks = _fetch(stream.channel, "FetchEstimatorState", request, limit=limit, log=log)
+    chunks = _fetch(
+        stream.channel, "FetchEstimatorState", request, limit=max_message_bytes, log=log
+    )
     try:
         data = b"".join([chunk async for chunk in chunks if chunk])
-        server_state = decode_estimator_state(data, width, group.method.dtype)
-        return estimator.recover(server_state, assignment.model)
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
             return None
         raise
+
+    server_state = decode_estimator_state(data, width, group.method.dtype)
+    try:
+        return estimator.recover(server_state, assignment.model)
     except KeyError as error:
         raise MessageError(f"the estimator state has no vector {error}", code="missing") from error
 
@@ -160,12 +207,14 @@ async def _fetch(
     channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: "TransferLog"
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a streamed response of at most `limit` bytes."""
-    response = GetMessageClass(_SERVICE.methods_by_name[method].output_type)
+    response_class = GetMessageClass(_SERVICE.methods_by_name[method].output_type)
     path = f"/{_SERVICE.full_name}/{method}"
-    call: Any = channel.unary_stream(path, type(request).SerializeToString, response.FromString)
+    stub: Any = channel.unary_stream(
+        path, type(request).SerializeToString, response_class.FromString
+    )
 
     size = 0
-    async for message in call(request):
+    async for message in stub(request):
         chunk = message.chunk
         size += len(chunk)
         if size > limit:
@@ -188,30 +237,34 @@ class TransferLog:
         self, action: str, total: int, done: int = 0, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._action = action
-        self._total = total
+        self._total_bytes = total
         self._clock = clock
-        self._offset = done
+        self._initial_bytes = done
         self.done = done
-        self._started = clock()
-        self._last_logged_s = self._started
+        self._started_at = clock()
+        self._logged_at = self._started_at
 
     def advance(self, size: int) -> None:
         """Count `size` more bytes, and log a line if one is due."""
         self.done += size
         now = self._clock()
-        is_in_progress = self._offset < self.done < self._total
-        if now - self._last_logged_s < _LOG_INTERVAL_S or not is_in_progress:
+        is_in_progress = self._initial_bytes < self.done < self._total_bytes
+        if now - self._logged_at < _LOG_INTERVAL_S or not is_in_progress:
             return
-        self._last_logged_s = now
+        self._logged_at = now
 
-        rate = (self.done - self._offset) / (now - self._started)
-        remaining_s = min((self._total - self.done) / rate, _MAX_REMAINING_S)
+        bytes_per_s = (self.done - self._initial_bytes) / (now - self._started_at)
+        remaining_s = min((self._total_bytes - self.done) / bytes_per_s, _MAX_REMAINING_S)
         logger.info(
             "%s: %.2f of %.2f MB at %.3f Mbit/s, %s left",
             self._action,
             self.done / 1e6,
-            self._total / 1e6,
-            8 * rate / 1e6,
+            self._total_bytes / 1e6,
+            8 * bytes_per_s / 1e6,
             timedelta(seconds=round(remaining_s)),
-            extra={"bytes": self.done, "total_bytes": self._total, "bytes_per_s": round(rate)},
+            extra={
+                "bytes": self.done,
+                "total_bytes": self._total_bytes,
+                "bytes_per_s": round(bytes_per_s),
+            },
         )

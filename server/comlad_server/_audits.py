@@ -70,6 +70,7 @@ class AuditEnforcement(ServerHook):
 
         for device in devices:
             banned_together = in_certificate
+            # After a change of certificate, only the devices that both certificates name remain.
             if device in self._keys:
                 banned_together = self._keys[device].devices & in_certificate
             self._keys[device] = DeviceKey(call.serial_number, banned_together)

@@ -35,7 +35,7 @@ from comlad_server._traffic import TrafficCounter
 from comlad_server._uploads import StateUploads
 from comlad_server.checkpoints import ServerTotals
 
-# A device whose stream was cut off cannot rejoin for a time, which doubles between these limits.
+# A device whose stream was cut off must wait before it rejoins. The wait doubles each time.
 _FIRST_BACKOFF_S = 1.0
 _LONGEST_BACKOFF_S = 60.0
 # The maximum number of joins per device within a period; comlad-device waits 0.2 s between them.
@@ -53,7 +53,7 @@ class Connections:
         self.hooks: list[ServerHook] = []
         self.uploads: StateUploads | None = None  # None if the run has already finished
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
-        self.run_is_over = False  # messages are ignored from then on
+        self.run_is_over = False  # once this is set, replies are ignored
         self.claims = Claims()
         self.final = FinalModelSender(coordinator)
         self.unnotified = UnnotifiedDevices(observe)
@@ -70,7 +70,7 @@ class Connections:
         )
         self._backoff = ExponentialBackoff[Hashable](_FIRST_BACKOFF_S, _LONGEST_BACKOFF_S)
         self._joins = JoinRateLimit(_MAX_JOINS, _JOIN_PERIOD_S)
-        self._checkpoints = b""  # the encoded Checkpoints message; empty if there are none
+        self._checkpoints_message = b""  # empty if there are no checkpoints
         self._changed = asyncio.Event()  # a stream has joined or left, or the round may close
         self._stop_reason: str | None = None
 
@@ -78,7 +78,7 @@ class Connections:
         """Send a round that the session has just planned, and accept its replies."""
         self._announced_rejections = 0
         self._announced_strays = 0
-        self.traffic.opened(opened.plan.round, opened.byte_count)
+        self.traffic.begin_round(opened.plan.round, opened.byte_count)
         self.dispatcher.open(opened)
 
     def receive(self, stream: Stream, data: bytes) -> None:
@@ -95,14 +95,14 @@ class Connections:
             self._decline(owed)
             return
 
-        opened = self._open
+        opened = self._open_round
         is_empty = owed is not None and is_empty_reply(data)
         if opened is not None and not is_empty:
             self._receive_reply(stream, opened, data)
         else:
             self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
-            if owed is None and not stream.rejections.due_replies:
-                raise _unexpected("no round is open", Status.FAILED_PRECONDITION)
+            if owed is None and not stream.rejections.expected_replies:
+                raise _protocol_error("no round is open", Status.FAILED_PRECONDITION)
         if opened is None:
             self.dispatcher.handle(events.ReplyLost(stream.devices))
 
@@ -116,25 +116,29 @@ class Connections:
         if not ends_reply(data):
             return
         self.dispatcher.replied(owed.exchange.process)
-        is_late = not self._is_open(owed)
+        is_late = not self._belongs_to_open_round(owed)
         if is_late:
-            self.slow.replied(owed)
+            self.slow.note_late_reply(owed)
 
-    def _is_open(self, owed: ExchangeTraffic) -> bool:
+    def _belongs_to_open_round(self, owed: ExchangeTraffic) -> bool:
         """Return True if an exchange belongs to the open round."""
-        return self._open is not None and owed.exchange.round == self._open.plan.round
+        return self._open_round is not None and owed.exchange.round == self._open_round.plan.round
 
     def _decline(self, owed: ExchangeTraffic) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
-        if self._open is None or not self._is_open(owed):
+        if self._open_round is None or not self._belongs_to_open_round(owed):
             return
         # Otherwise an attacker could use up the rounds of any run with a quorum.
-        if not isinstance(self._open.replies.method.local, ScriptUpdate):
-            raise _unexpected("only a training script may decline", Status.FAILED_PRECONDITION)
+        if not isinstance(self._open_round.replies.method.local, ScriptUpdate):
+            raise _protocol_error("only a training script may decline", Status.FAILED_PRECONDITION)
         self.dispatcher.handle(events.Declined(owed.exchange.devices))
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
-        """Pass on a reply and send its Rejections; raises MessageError if there are too many."""
+        """Pass a reply to the inbox, and send back a `Rejection` for each part that it refuses.
+
+        Raises:
+            MessageError: The process sends too many stray messages, or has stopped reading.
+        """
         devices = stream.devices
         # The last chunk of a reply determines its duration; later messages do not change it.
         if opened.is_measured and not opened.cohort.all_replied(devices):
@@ -145,11 +149,11 @@ class Connections:
             for message in rejections:
                 stream.send(message)
         except ConnectionError as error:
-            raise _unexpected(str(error), Status.RESOURCE_EXHAUSTED) from error
-        may_reply_to_older_rounds = stream.rejections.due_replies > 0
+            raise _protocol_error(str(error), Status.RESOURCE_EXHAUSTED) from error
+        may_reply_to_older_rounds = stream.rejections.expected_replies > 0
         stream.rejections.message_received(len(rejections))
         if not may_reply_to_older_rounds and opened.inbox.is_flooding(devices):
-            raise _unexpected("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
+            raise _protocol_error("too many stray messages in one round", Status.RESOURCE_EXHAUSTED)
 
     def _announce_faults(self, opened: OpenRound) -> None:
         """Emit an event for each rejected or stray reply since the last call."""
@@ -195,7 +199,7 @@ class Connections:
 
     def _check_join(self, stream: Stream, older_streams: list[Stream], may_replace: bool) -> None:
         """Raise MessageError if a stream may not join now."""
-        refusal = self._refusal(stream)
+        refusal = self._ban_error(stream)
         if refusal is not None:
             raise refusal
 
@@ -211,12 +215,12 @@ class Connections:
         if not (may_replace or is_same_process):
             taken = min(device for device in stream.devices if device in self._by_device)
             reason = f"device {taken} is already connected; give each process different device ids"
-            raise _unexpected(reason, Status.ALREADY_EXISTS, key="device_ids")
+            raise _protocol_error(reason, Status.ALREADY_EXISTS, key="device_ids")
 
         if self._joins.is_exceeded(stream.devices, now):
             self._backoff.suspend(stream.backoff_keys, now)
             reason = f"the device joined more than {_MAX_JOINS} times within {_JOIN_PERIOD_S:.0f} s"
-            raise _unexpected(reason, Status.RESOURCE_EXHAUSTED)
+            raise _protocol_error(reason, Status.RESOURCE_EXHAUSTED)
 
     def _replace(self, older: Stream, by: Stream) -> None:
         """End a stream because a newer one has some or all of its devices."""
@@ -225,24 +229,28 @@ class Connections:
         left_out = set(older.devices).difference(by.devices)
         self.dispatcher.handle(events.Dismissed(left_out))
         reason = "replaced by a newer connection of the same devices"
-        older.end(MessageError(reason, Status.ABORTED, code="stopped"))
+        older.abort(MessageError(reason, Status.ABORTED, code="stopped"))
 
     def set_counts(self, devices: Sequence[int], claims: ReadyClaims) -> None:
-        """Note the counts in a Ready. Between rounds, a device may still correct them."""
+        """Record the sample counts in a `Ready` message.
+
+        Between rounds, a device may still correct its counts, so the coordinator gets them only
+        when the next round opens.
+        """
         self.claims.set_counts(devices, claims)
-        if self._open is not None:
+        if self._open_round is not None:
             self.dispatcher.handle(events.Claimed(self.claims.samples))
 
     def set_ready(self, stream: Stream, resume: pb.Resume | None = None) -> None:
         """Start sending rounds to a stream, beginning with its unfinished or the open round."""
         self.ready.add(stream)
-        self.traffic.ready(stream, self.ready)
+        self.traffic.mark_ready(stream, self.ready)
         self._announce("ready", stream, peer=stream.peer)
-        if self._checkpoints:
-            stream.send_checkpoints(self._checkpoints)
+        if self._checkpoints_message:
+            stream.send_checkpoints(self._checkpoints_message)
         self.dispatcher.ready(stream, resume)
         if self.uploads is not None:
-            self.uploads.send_requests()  # they overtake the round, which is only queued
+            self.uploads.send_requests()  # small messages are sent before the queued round
         self.final.offer(stream)
         self._changed.set()
 
@@ -250,16 +258,18 @@ class Connections:
         """Receive a Report; raises MessageError if it is invalid or out of order."""
         self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
         round, reports = parse_report(data, stream.devices)
-        if round <= stream.last_reported:
-            reason = f"the Report for round {round} follows round {stream.last_reported}"
-            raise _unexpected(f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round")
-        stream.last_reported = round
+        if round <= stream.last_reported_round:
+            reason = f"the Report for round {round} follows round {stream.last_reported_round}"
+            raise _protocol_error(
+                f"{reason}; rounds must increase", Status.INVALID_ARGUMENT, "round"
+            )
+        stream.last_reported_round = round
         if self.final.confirm(stream, round, reports):
             self.dispatcher.handle(events.Confirmed(stream.devices))
             if self.unnotified.finished is not None:
-                self.unnotified.tell_later(stream)
-        elif self._open is not None and not self.run_is_over:
-            self.claims.add_reports(reports, self._open.plan.round)
+                self.unnotified.notify_in_background(stream)
+        elif self._open_round is not None and not self.run_is_over:
+            self.claims.add_reports(reports, self._open_round.plan.round)
 
     def receive_state(self, stream: Stream, data: bytes) -> None:
         """Receive a StateChunk; raises MessageError if it is invalid or was never requested."""
@@ -267,39 +277,41 @@ class Connections:
             self.uploads.receive(stream, data)
             self._changed.set()
 
-    def of_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
+    def stream_for_token(self, token: bytes, identity: PeerIdentity | None) -> Stream:
         """Find a stream by its token; raises MessageError unless it belongs to the caller."""
         if (stream := self.streams.get(token)) is None:  # it may have ended a moment ago
             reason = "no stream with this token is open; use the token from the latest Welcome"
             raise MessageError(reason, Status.UNAVAILABLE, key="token", code="unknown-name")
         if identity is not None and not all(device in identity for device in stream.devices):
             reason = f"the token is for devices that the certificate of {identity} does not name"
-            raise _unexpected(reason, Status.PERMISSION_DENIED, "token")
+            raise _protocol_error(reason, Status.PERMISSION_DENIED, "token")
         return stream
 
     def recover_state(self, stream: Stream, device: int, plan_id: int) -> StateVectors:
         """Return the server's copy of a device's estimator state, or raise MessageError."""
         if self._by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
-            raise _unexpected(reason, Status.PERMISSION_DENIED, "device_id")
-        if self._open is None or self._open.replies.plan_of(device).plan_id != plan_id:
-            raise _unexpected(f"plan {plan_id} is not open", Status.FAILED_PRECONDITION, "plan_id")
+            raise _protocol_error(reason, Status.PERMISSION_DENIED, "device_id")
+        if self._open_round is None or self._open_round.replies.plan_of(device).plan_id != plan_id:
+            raise _protocol_error(
+                f"plan {plan_id} is not open", Status.FAILED_PRECONDITION, "plan_id"
+            )
         if device in stream.recovered:
             reason = f"this stream has already fetched the state of device {device}"
-            raise _unexpected(reason, Status.ALREADY_EXISTS, "device_id")
+            raise _protocol_error(reason, Status.ALREADY_EXISTS, "device_id")
         stream.recovered.add(device)
         self.dispatcher.handle(events.Recovered(device))
-        is_recoverable = self._open.replies.method.state.is_recoverable
+        is_recoverable = self._open_round.replies.method.state.is_recoverable
         event = "recovered" if is_recoverable else "lost_state"
-        self.emit(event, round=self._open.plan.round, device=device)
-        return self._open.estimator_states.get(device, {})
+        self.emit(event, round=self._open_round.plan.round, device=device)
+        return self._open_round.estimator_states.get(device, {})
 
     def leave(self, stream: Stream) -> None:
         """Remove a stream that has ended; the open round waits only briefly for its return."""
         if stream.token in self.streams:  # otherwise the server has already removed it
             self.dispatcher.handle(events.Left(stream.devices))
             self._remove(stream)
-        stream.close()
+        stream.discard_unsent()
 
     def _dismiss(self, stream: Stream) -> None:
         """Remove a stream that the server ends; the open round does not wait for it."""
@@ -319,23 +331,23 @@ class Connections:
             self._announce("gone", stream)
         elif not self.run_is_over:
             self._announce("not_ready", stream, peer=stream.peer)
-        stream.close()
+        stream.discard_unsent()
         self._changed.set()
 
     def cut_off(self, stream: Stream, reason: str) -> None:
         """Remove a stream that has violated the protocol, and delay its next join."""
         self._backoff.suspend(stream.backoff_keys, time.monotonic())
         self._announce("cut_off", stream, reason=reason)
-        if self._open is not None:
-            self._open.replies.stray.append((stream.devices[0], reason))
-            self._announce_faults(self._open)
+        if self._open_round is not None:
+            self._open_round.replies.stray.append((stream.devices[0], reason))
+            self._announce_faults(self._open_round)
         self._dismiss(stream)  # immediately, so that it receives no further round
 
     def revoke(self, stream: Stream, reason: MessageError) -> None:
         """End a stream whose certificate was revoked; the open round does not wait for it."""
         self._announce("revoked", stream, reason=str(reason))
         self._dismiss(stream)
-        stream.end(reason)
+        stream.abort(reason)
 
     def exclude_revoked(self, device: int, reason: str) -> None:
         """Exclude a device whose certificate was revoked, whether or not it is connected."""
@@ -362,26 +374,26 @@ class Connections:
         stream = self._by_device.get(device)
         if stream is None:
             return
-        refusal = self._refusal(stream)
+        refusal = self._ban_error(stream)
         if refusal is not None:
             self._dismiss(stream)
-            stream.end(refusal)
+            stream.abort(refusal)
 
-    def _refusal(self, stream: Stream) -> MessageError | None:
+    def _ban_error(self, stream: Stream) -> MessageError | None:
         """The error for a stream whose devices are all banned; None for any other stream."""
         banned = self.coordinator.roster.banned
-        first = stream.devices[0]
+        first_device = stream.devices[0]
         if not all(device in banned for device in stream.devices):
             return None
-        reason = f"excluded by an audit: device {first} was {banned[first].reason}"
-        return _unexpected(reason, Status.PERMISSION_DENIED)
+        reason = f"excluded by an audit: device {first_device} was {banned[first_device].reason}"
+        return _protocol_error(reason, Status.PERMISSION_DENIED)
 
     def send_checkpoints(self, rounds: Collection[int]) -> None:
         """Send the list of checkpoints: at once to participants, later to all other devices."""
-        self._checkpoints = encode_checkpoints(rounds) if rounds else b""
-        asked = self._asked()
+        self._checkpoints_message = encode_checkpoints(rounds) if rounds else b""
+        participating = self._participating_streams()
         for stream in self.ready:
-            stream.send_checkpoints(self._checkpoints, now=stream in asked)
+            stream.send_checkpoints(self._checkpoints_message, now=stream in participating)
 
     def close(self) -> None:
         """Stop accepting replies until the next round opens."""
@@ -389,8 +401,8 @@ class Connections:
 
     def count_traffic(self, byte_count: ByteCount | None = None) -> None:
         """Count the traffic of connections and network interfaces since the last call."""
-        asked = self._asked(with_busy=True)
-        self.traffic.count(asked, self.ready, byte_count or self.traffic.current)
+        participating = self._participating_streams(with_busy=True)
+        self.traffic.count(participating, self.ready, byte_count or self.traffic.current)
 
     async def wait_for_change(self, timeout_s: float | None = None) -> bool:
         """Return True after a change, or False after the timeout; raises RoundError if stopped."""
@@ -421,7 +433,7 @@ class Connections:
         """End all streams of a resumable run, so that the devices try to reconnect."""
         reason = "the run was stopped and may be resumed"
         for stream in self.streams.values():
-            stream.end(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
+            stream.abort(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
     def offer_final_model(self) -> None:
         """Announce the published model to the devices that have asked for it."""
@@ -435,23 +447,26 @@ class Connections:
 
     async def finish(self, rounds: int) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
-        told_later = self.coordinator.absent()
-        told_now = []
+        later_devices = self.coordinator.absent()
+        streams_to_notify = []
         for stream in self.streams.values():
             if self.final.is_due(stream):
-                told_later.extend(stream.devices)
+                later_devices.extend(stream.devices)
             else:
-                told_now.append(stream)
-        self.unnotified.expect(told_later, encode_finished(rounds))
-        await self.unnotified.tell(told_now)
+                streams_to_notify.append(stream)
+        self.unnotified.expect(later_devices, encode_finished(rounds))
+        await self.unnotified.notify_and_wait(streams_to_notify)
 
     @property
-    def _open(self) -> OpenRound | None:
+    def _open_round(self) -> OpenRound | None:
         return self.dispatcher.opened
 
-    def _asked(self, *, with_busy: bool = False) -> Collection[Stream]:
-        """The ready streams that have a participant of the open round; all between rounds."""
-        opened = self._open
+    def _participating_streams(self, *, with_busy: bool = False) -> Collection[Stream]:
+        """The ready streams with a participant of the open round; between rounds, all of them.
+
+        With `with_busy`, this includes devices that are still working on an earlier round.
+        """
+        opened = self._open_round
         if opened is None or opened.plan.participants is None:
             return self.ready
         devices = opened.cohort.devices if with_busy else opened.plan.participants
@@ -468,5 +483,5 @@ class Connections:
         self.observe({"event": event, **fields})
 
 
-def _unexpected(reason: str, status: Status, key: str = "") -> MessageError:
+def _protocol_error(reason: str, status: Status, key: str = "") -> MessageError:
     return MessageError(reason, status, key=key, code="unexpected")

@@ -44,11 +44,11 @@ class Claims:
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
         self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
-        self._last_reported: dict[int, int] = {}  # the last round that each device reported
+        self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
         self._weight_warnings: list[str] = []
-        self._checked_devices = 0  # the number of devices that these warnings cover
+        self._checked_device_count = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
         """Record the counts and scales of a Ready message, which follow the order of `devices`."""
@@ -67,15 +67,15 @@ class Claims:
 
         The counts are checked again only after a new device has joined.
         """
-        known_devices = len(coordinator.roster.samples)
-        if known_devices <= self._checked_devices:
+        known_device_count = len(coordinator.roster.samples)
+        if known_device_count <= self._checked_device_count:
             return []
         weighting = coordinator.weighting()
         if not weighting:
             return []
 
         previous = self._weight_warnings
-        self._checked_devices = known_devices
+        self._checked_device_count = known_device_count
         self._weight_warnings = weighting.warnings(aggregation)
         return [warning for warning in self._weight_warnings if warning not in previous]
 
@@ -102,8 +102,8 @@ class Claims:
             if report.round > open_round:
                 reason = f"a Report refers to round {report.round}, which has not started yet"
                 raise MessageError(reason, key="round", code="unexpected")
-            if report.round > self._last_reported.get(device, -1):
-                self._last_reported[device] = report.round
+            if report.round > self._last_reported_round.get(device, -1):
+                self._last_reported_round[device] = report.round
                 self._reports[device] = report
 
     def take_reports(self) -> dict[int, SiteReport]:

@@ -19,12 +19,15 @@ from comlad_server._traffic import TrafficCounter
 
 @dataclass(eq=False, slots=True)
 class ExchangeTraffic:
-    """The messages of an exchange, as far as they are needed to continue or to describe it."""
+    """The data that the server needs to resume an exchange, or to describe it in a warning.
+
+    An exchange consists of one `Round` message to a process, and that process's reply.
+    """
 
     exchange: Exchange
     process_key: bytes  # the secret with which the process may continue on a new stream
     plan_id: int
-    base: int | None  # the id of the model that the process had when the Round was sent
+    base: int | None  # the id of the model from which a delta starts; None for the full model
     down_bytes: int  # the size of the Round
     broadcast: Broadcast | None  # None once a download can no longer continue
     up_bytes: int = 0  # the size of the reply's messages so far
@@ -42,10 +45,13 @@ class ExchangeTraffic:
 
 
 class Dispatcher:
-    """The server's driver of the coordinator. It has no policy of its own.
+    """Passes events to the coordinator, and performs the actions that the coordinator returns.
 
     Args:
+        coordinator: Makes all decisions about when to send a round, and how long to wait.
         streams: The stream of each device that has joined, by id. The caller keeps it up to date.
+        traffic: Counts the bytes of the rounds that are sent.
+        hooks: Are notified before a round is sent to a process.
         wake: Called when the coordinator wants a `Tick` at once.
         clock: Returns monotonic seconds.
     """
@@ -115,6 +121,7 @@ class Dispatcher:
         return self._clock() - self._opened_at
 
     def owed_by(self, process: Process) -> ExchangeTraffic | None:
+        """The exchange for which a process still owes a reply, if any."""
         return self._owed.get(process)
 
     def reply_seconds(self, stream: Stream) -> float:
@@ -160,14 +167,16 @@ class Dispatcher:
         """Pass on a Working message; raises MessageError for more than one per second."""
         exchange = traffic.exchange
         traffic.working_messages += 1
-        if traffic.working_messages > 1 + self._clock() - exchange.sent_at:
+        max_messages = 1 + self._clock() - exchange.sent_at  # one per elapsed second
+        if traffic.working_messages > max_messages:
             reason = "too many Working messages; send one every 10 s"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
         self.handle(events.Working(exchange.process))
 
     def replied(self, process: Process) -> None:
         """Announce the last message of a reply."""
-        self._owed.pop(process).broadcast = None
+        traffic = self._owed.pop(process)
+        traffic.broadcast = None  # frees the model, since `SlowDevices` may keep the record
         self.handle(events.Replied([process]))
 
     def measure_progress(self) -> None:
@@ -191,7 +200,7 @@ class Dispatcher:
             hook.sending_round(process)
 
         stream = self._streams[process[0]]
-        base = stream.base_for(opened.broadcast)
+        base = stream.base_id_for(opened.broadcast)
         self._owed[process] = ExchangeTraffic(
             exchange=self._coordinator.owed[process],
             process_key=stream.process_key,

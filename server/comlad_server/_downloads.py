@@ -30,7 +30,7 @@ _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
 # The delay of the first "downloading" event, and the interval between later ones.
 _FIRST_REPORT_S = 2.0
-_REPORT_S = 10.0
+_REPORT_INTERVAL_S = 10.0
 
 
 @dataclass(slots=True)
@@ -124,7 +124,7 @@ class Downloads:
             if dataset is not None:
                 self._throttle(stream, dataset.stop)
                 progress.dataset_bytes = dataset.stop
-                self._report_in(_FIRST_REPORT_S)
+                self._schedule_report(_FIRST_REPORT_S)
 
             self._active_transfers += 1
             sent = 0
@@ -157,7 +157,7 @@ class Downloads:
         if fetched > _FREE_COPIES * size + _SPARE_BYTES:
             self._backoff.suspend(stream.devices, _now())
 
-    def _report_in(self, seconds: float) -> None:
+    def _schedule_report(self, seconds: float) -> None:
         if self._next_report is None:
             self._next_report = asyncio.get_running_loop().call_later(seconds, self._report)
 
@@ -182,7 +182,7 @@ class Downloads:
                 "of_mb": total / 1e6,
             }
         )
-        self._report_in(_REPORT_S)
+        self._schedule_report(_REPORT_INTERVAL_S)
 
 
 def _now() -> float:

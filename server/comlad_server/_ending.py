@@ -35,7 +35,8 @@ class FinalModelSender:
     def __init__(self, coordinator: Coordinator) -> None:
         self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
         self._coordinator = coordinator
-        self._rounds = -1
+        self._rounds: int | None = None  # the number of rounds that produced the model
+        # Returns the announcement, the digest and the model. It is None until `publish`.
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
 
     def publish(self, prepared: PreparedRun, rounds: int, model: Vector, buffers: Vector) -> None:
@@ -45,7 +46,7 @@ class FinalModelSender:
         self._encode = cache(partial(encode_final_model, rounds, model, buffers, description))
 
     def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
-        """The model as a dataset, if a stream that may fetch it has asked for its digest."""
+        """The model as a download; None unless the stream wants it and `sha256` matches."""
         if not stream.wants_model or self._encode is None:
             return None
         _, digest, dataset = self._encode()
@@ -66,8 +67,11 @@ class FinalModelSender:
             announcement, _, _ = self._encode()
             stream.send(announcement)
 
-    def measure(self, streams: Collection[Stream]) -> events.Measured:
-        """The traffic of the streams that are due. Twice the model's size counts as progress."""
+    def measure_progress(self, streams: Collection[Stream]) -> events.Measured:
+        """Read the byte counts of the streams that have yet to confirm the model.
+
+        At most twice the model's size counts as progress, so a device cannot prolong the wait.
+        """
         assert self._encode is not None
         _, digest, _ = self._encode()
         transfers = {
@@ -106,7 +110,7 @@ class UnnotifiedDevices:
     """The devices that do not know yet that the run is over."""
 
     def __init__(self, observe: Observer) -> None:
-        self.finished: bytes | None = None  # the answer to a Join, once the run is over
+        self.finished: bytes | None = None  # the encoded `Finished`; None during the run
         self._observe = observe
         self._devices: set[int] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -118,21 +122,21 @@ class UnnotifiedDevices:
         self.finished = finished
         self._devices = set(devices)
 
-    async def tell(self, streams: Collection[Stream]) -> None:
-        """Send Finished, and wait a few seconds. Unfinished streams continue until `close`."""
+    async def notify_and_wait(self, streams: Collection[Stream]) -> None:
+        """Send `Finished`, and wait a few seconds. Slower deliveries continue until `close`."""
         sockets = ConnectionIndex()
         for stream in streams:
             self._devices.update(stream.devices)
-            self._tasks.append(asyncio.create_task(self._finish(stream, sockets)))
+            self._tasks.append(asyncio.create_task(self._deliver_finished(stream, sockets)))
         if streams:
             timeout_s = _FINISH_S + _FINISH_PER_STREAM_S * len(streams)
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
-    def tell_later(self, stream: Stream) -> None:
+    def notify_in_background(self, stream: Stream) -> None:
         """Send Finished to a stream that was still receiving the final model."""
-        self._tasks.append(asyncio.create_task(self._finish(stream, ConnectionIndex())))
+        self._tasks.append(asyncio.create_task(self._deliver_finished(stream, ConnectionIndex())))
 
-    async def _finish(self, stream: Stream, sockets: ConnectionIndex) -> None:
+    async def _deliver_finished(self, stream: Stream, sockets: ConnectionIndex) -> None:
         """Send Finished, and wait until it has arrived or the connection breaks."""
         assert self.finished is not None
         # gRPC considers a message sent once the kernel has it, even during an outage.
@@ -141,10 +145,10 @@ class UnnotifiedDevices:
             tcp = sockets.find(stream.peer)
 
         if tcp is None:
-            await stream.finish(self.finished)
+            await stream.flush_and_end(self.finished)
         else:
             with closing(tcp):
-                await stream.finish(self.finished)
+                await stream.flush_and_end(self.finished)
                 is_delivered = await _wait_until_acknowledged(tcp)
             if not is_delivered:
                 return
@@ -152,7 +156,7 @@ class UnnotifiedDevices:
         self._devices.difference_update(stream.devices)
         self._changed.set()
 
-    def told(self, devices: Collection[int]) -> None:
+    def mark_notified(self, devices: Collection[int]) -> None:
         """Record that these devices have received Finished in answer to a Join."""
         if unnotified := sorted(self._devices.intersection(devices)):
             self._observe({"event": "told", "devices": unnotified})
@@ -164,7 +168,10 @@ class UnnotifiedDevices:
         self._changed.set()
 
     async def wait(self, seconds: float | None) -> None:
-        """Wait until all devices are notified or the time is up; if None, wait for `stop`."""
+        """Wait until all devices are notified, `seconds` have passed, or `stop` is called.
+
+        If `seconds` is None, only `stop` ends the wait.
+        """
         unnotified = sorted(self._devices)
         if seconds and unnotified:
             self._observe({"event": "staying", "devices": unnotified, "seconds": seconds})

@@ -42,21 +42,23 @@ class RejectionBudget:
     """
 
     def __init__(self, devices: int) -> None:
-        self.due_replies = 0  # replies still expected for the rounds that were sent
+        self.expected_replies = 0  # replies still expected for the rounds that were sent
         self._devices = devices
         self._strays_left = 4 * devices + 4
 
     def round_sent(self) -> None:
-        self.due_replies = min(self.due_replies + self._devices, _MAX_UNREAD_ROUNDS * self._devices)
+        self.expected_replies = min(
+            self.expected_replies + self._devices, _MAX_UNREAD_ROUNDS * self._devices
+        )
 
     def message_received(self, rejections: int) -> None:
         """Charge a message's rejections; raises MessageError if the budget is exhausted."""
         if not rejections:  # a reply to the open round, so no older reply will follow
-            self.due_replies = 0
+            self.expected_replies = 0
             return
 
-        allowed = min(self.due_replies, rejections)
-        self.due_replies -= allowed
+        allowed = min(self.expected_replies, rejections)
+        self.expected_replies -= allowed
         self._strays_left -= rejections - allowed
         if self._strays_left < 0:
             reason = "too many stray messages"

@@ -42,12 +42,12 @@ logger = logging.getLogger(__name__)
 # The interval at which the certificate files are checked for changes.
 _POLL_S = 1.0
 # Expiry dates are reported at least this often, even if nothing has changed.
-_REPORT_S = 3600.0
+_REPORT_INTERVAL_S = 3600.0
 # A device may have four calls at once: its stream, an earlier stream that has not closed yet, a
 # download of its dataset, and a download of its estimator state.
 _MAX_CALLS = 4
 _Context = grpc.aio.ServicerContext[Any, Any]
-_CODES = {code.value[0]: code for code in grpc.StatusCode}
+_STATUS_CODES_BY_NUMBER = {code.value[0]: code for code in grpc.StatusCode}
 
 
 @dataclass(eq=False, slots=True)
@@ -66,8 +66,8 @@ class Peers:
 
     def __init__(self, keys: Path | None = None) -> None:
         self._directory = None if keys is None else read_keys(keys, SERVER_IDENTITY).directory
-        self._revoked = RevocationList()
-        # Maps the serial number of each certificate that an audit revoked to the reason.
+        self._revocation_list = RevocationList()
+        # The reasons for revocations by audits, keyed by certificate serial number.
         self._revoked_by_audit: dict[int, str] = {}
         self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open calls
         self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
@@ -102,7 +102,7 @@ class Peers:
         certificate = x509.load_pem_x509_certificate(pem)
         expires = certificate.not_valid_after_utc.timestamp()
         call = Call(identity, certificate.serial_number, expires, peer=peer)
-        if refusal := self._refusal(call):
+        if refusal := self._revocation_error(call):
             raise refusal
 
         calls = self._calls[identity]
@@ -163,7 +163,7 @@ class Peers:
             return
 
         last_times: FileTimes = ()
-        reported_s = -math.inf
+        reported_at = -math.inf
         while True:
             times = file_times(directory, "ca.pem", "cert.pem", "crl.pem")
             if times != last_times:
@@ -172,47 +172,50 @@ class Peers:
                 self._update_revocations(directory)
 
             now = time.monotonic()
-            if self._should_report or now - reported_s >= _REPORT_S:
+            if self._should_report or now - reported_at >= _REPORT_INTERVAL_S:
                 self._should_report = False
-                reported_s = now
+                reported_at = now
                 observe({"event": "certificates", "expires": self._expiry_dates(directory)})
             await asyncio.sleep(_POLL_S)
 
     def _read_revocations(self, directory: Path) -> None:
         """Load crl.pem; raise ConfigError if it is invalid or older than the list in use."""
         file = directory / "crl.pem"
-        number = self._revoked.number
-        is_missing = file_times(directory, file.name) == (None,)
-        if is_missing and not self._revoked.dates_by_serial:
+        number = self._revocation_list.number
+        (modified_at,) = file_times(directory, file.name)
+        is_missing = modified_at is None
+        if is_missing and not self._revocation_list.dates_by_serial:
             return  # the constructor has warned
 
         newer = read_revocation_list(file, read_keys(directory).ca)
         if newer.number < number:
             message = f"{file} (number {newer.number}) is older than the list in use ({number})"
             raise ConfigError(message, key="--keys", code="mismatch")
-        self._revoked = newer
+        self._revocation_list = newer
 
     def _update_revocations(self, directory: Path) -> None:
         """Reload the revocation list, and end the calls of newly revoked certificates."""
-        before = self._revoked
+        before = self._revocation_list
         try:
             self._read_revocations(directory)
         except ConfigError as error:
             logger.warning("keeping the old revocation list: %s", error)
-        if self._revoked.dates_by_serial == before.dates_by_serial:
+        if self._revocation_list.dates_by_serial == before.dates_by_serial:
             return
 
-        logger.info("the revocation list now has %d entries", len(self._revoked.dates_by_serial))
+        logger.info(
+            "the revocation list now has %d entries", len(self._revocation_list.dates_by_serial)
+        )
         for device, call in self.joined.items():
-            if date := self._revoked.dates_by_serial.get(call.serial_number):
+            if date := self._revocation_list.dates_by_serial.get(call.serial_number):
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for calls in self._calls.values():
             for call in list(calls):
-                if refusal := self._refusal(call):
+                if refusal := self._revocation_error(call):
                     calls.discard(call)  # so that it is ended once
                     call.end(refusal)
 
-    def _refusal(self, call: Call) -> MessageError | None:
+    def _revocation_error(self, call: Call) -> MessageError | None:
         """Return the error for a call whose certificate is revoked, or None if it is not."""
         # The leading bits of a serial number identify the key. Audits ban the key rather than the
         # certificate, so that a renewal does not lift the ban.
@@ -222,7 +225,7 @@ class Peers:
                 reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
                 return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
 
-        if date := self._revoked.dates_by_serial.get(call.serial_number):
+        if date := self._revocation_list.dates_by_serial.get(call.serial_number):
             reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
             return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
         return None
@@ -273,4 +276,4 @@ def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
 async def abort(context: _Context, error: MessageError) -> None:
     """End a call with the status and reason of an error, unless the peer is gone."""
     with suppress(grpc.aio.InternalError):
-        await context.abort(_CODES[error.status], str(error))
+        await context.abort(_STATUS_CODES_BY_NUMBER[error.status], str(error))

@@ -5,6 +5,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import NamedTuple
 
 from comlad.runs import Metrics, RoundRecord
 from comlad.session import ClosedRound, Session
@@ -15,6 +16,14 @@ from comlad_server.result_files import Results
 
 # Evaluations that take longer than this run in a thread.
 _LONG_EVALUATION_S = 0.005
+
+
+class TimedRound(NamedTuple):
+    """A closed round, and the duration of its phases."""
+
+    closed: ClosedRound
+    reply_seconds: float  # from opening the round until it could close
+    close_seconds: float  # for aggregating the replies and updating the model
 
 
 class Recorder:
@@ -37,52 +46,53 @@ class Recorder:
         self._results = results
         self._checkpoints = checkpoints
         self._connections = connections
-        # The last closed round until it is recorded, and the seconds spent waiting and closing.
-        self.closed: tuple[ClosedRound, float, float] | None = None
-        self._evaluation: asyncio.Task[RoundRecord] | None = None  # in a thread
-        self._waiting: list[RoundRecord] = []  # held back until the evaluation has finished
+        self.unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
+        self._evaluation_task: asyncio.Task[RoundRecord] | None = None  # in a thread
+        self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
         self._evaluation_seconds = math.inf  # duration of the last evaluation
-        self._saving: asyncio.Task[None] | None = None
+        self._save_task: asyncio.Task[None] | None = None
         connections.send_checkpoints(checkpoints.rounds())
 
-    async def complete(self) -> None:
+    async def finish_hook_work(self) -> None:
         """Let the hooks finish their work on the last closed round, such as its audit."""
-        if self.closed is None:
+        if self.unrecorded is None:
             return
-        closed, reply_seconds, close_seconds = self.closed
-        self.closed = None  # if a hook fails, the round is not recorded
+        timed_round = self.unrecorded
+        self.unrecorded = None  # if a hook fails, the round is not recorded
         await self._worker.after_close()
-        self.closed = closed, reply_seconds, close_seconds
+        self.unrecorded = timed_round
 
     async def record(self) -> None:
         """Record the last closed round, if there is one; only one evaluation runs at a time."""
-        await self.complete()
-        if self.closed is None:
+        await self.finish_hook_work()
+        if self.unrecorded is None:
             return
-        closed, reply_seconds, close_seconds = self.closed
-        self.closed = None
+        closed, reply_seconds, close_seconds = self.unrecorded
+        self.unrecorded = None
 
         is_evaluation_due = self._session.is_evaluation_due(closed)
-        if self._evaluation is not None and (is_evaluation_due or self._evaluation.done()):
+        if self._evaluation_task is not None and (
+            is_evaluation_due or self._evaluation_task.done()
+        ):
             await self._finish_evaluation()
         if not self._session.is_resumable:  # the run has diverged
             return
 
         started = time.perf_counter()
         record = self._session.new_record(closed, reply_seconds + close_seconds)
-        seconds = time.perf_counter() - started
-        phases = {"replies": reply_seconds, "close": close_seconds, "record": seconds}
+        record_seconds = time.perf_counter() - started
+        phases = {"replies": reply_seconds, "close": close_seconds, "record": record_seconds}
         mismatched_builds = self._connections.claims.take_mismatched()
         record = replace(record, phases=phases, mismatched_builds=mismatched_builds)
 
-        if self._evaluation is not None:
-            self._waiting.append(record)
+        if self._evaluation_task is not None:
+            self._held_back_records.append(record)
         elif not is_evaluation_due:
             self._write([record])
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
-            self._evaluation = asyncio.create_task(in_thread)
-            self._evaluation.add_done_callback(lambda _: self._connections.notify())
+            self._evaluation_task = asyncio.create_task(in_thread)
+            self._evaluation_task.add_done_callback(lambda _: self._connections.notify())
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
@@ -91,39 +101,42 @@ class Recorder:
         await self.record()
         await self._finish_evaluation()
 
-    async def poll(self) -> bool:
-        """Record a finished evaluation while devices compute; return True if the run is over."""
-        if self._evaluation is not None and self._evaluation.done():
+    async def record_finished_evaluation(self) -> None:
+        """Record the background evaluation if it has finished. Its result may end the run."""
+        if self._evaluation_task is not None and self._evaluation_task.done():
             await self._finish_evaluation()
+
+    @property
+    def is_run_over(self) -> bool:
         return self._session.is_over
 
-    def save_restart(self) -> None:
+    def save_after_resume(self) -> None:
         """Rewrite the checkpoint of a resumed run, so that its new totals survive another crash."""
         self._save_if_due(at_the_end=True)
 
     def save_during_evaluation(self) -> None:
         """Checkpoint the recorded rounds now, in case the process is killed while evaluating."""
-        if self._evaluation is not None:
+        if self._evaluation_task is not None:
             self._save_if_due(at_the_end=True)
 
     async def save_last(self) -> None:
         """Write a checkpoint of all recorded rounds, unless it already exists."""
-        if self._saving is not None:
-            await self._saving
+        if self._save_task is not None:
+            await self._save_task
         self._save_if_due(at_the_end=True)
-        if self._saving is not None:
-            await self._saving
+        if self._save_task is not None:
+            await self._save_task
 
     async def _finish_evaluation(self) -> None:
-        evaluation = self._evaluation
+        evaluation = self._evaluation_task
         if evaluation is None:
             return
         if not evaluation.done():
             await asyncio.wait([evaluation])
 
-        held_back = self._waiting
-        self._evaluation = None
-        self._waiting = []
+        held_back = self._held_back_records
+        self._evaluation_task = None
+        self._held_back_records = []
         self._write([evaluation.result(), *held_back])
 
     def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
@@ -136,7 +149,7 @@ class Recorder:
     def _write(self, records: list[RoundRecord]) -> None:
         for new_record in records:
             record = self._session.add(new_record)
-            self._connections.traffic.recorded(record.round)
+            self._connections.traffic.forget_round(record.round)
             self._results.add_round(record)
             self._connections.observe({"event": "round", "record": record})
             if not self._session.is_resumable:
@@ -144,7 +157,7 @@ class Recorder:
         self._save_if_due()
 
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
-        if self._saving is not None and not self._saving.done():
+        if self._save_task is not None and not self._save_task.done():
             return
         results = self._results
         connections = self._connections
@@ -159,7 +172,7 @@ class Recorder:
         checkpoint = Checkpoint(
             snapshot, rounds_bytes=results.rounds_bytes(), totals=connections.totals.to_table()
         )
-        self._saving = asyncio.create_task(self._save(checkpoint))
+        self._save_task = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:
         started = time.perf_counter()

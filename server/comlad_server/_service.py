@@ -39,11 +39,11 @@ from comlad_server._stream import Stream
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
-_JOIN_S = 20.0
+_JOIN_TIMEOUT_S = 20.0
 # The number of dataset digests that are cached, and the size up to which the data is cached too.
 _MAX_DIGESTS = 2**12
 _MAX_CACHED_BYTES = 2**12
-_WHILE_CONNECTED = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
+_IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
 class TrainingService:
@@ -67,7 +67,7 @@ class TrainingService:
 
         encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
         # Cached: if every join hashed the data, one process could slow down the server.
-        self._describe = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
+        self._cached_description = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
         self._welcome = shared_welcome(prepared)
         self._fingerprints = Fingerprints(prepared)
 
@@ -115,11 +115,11 @@ class TrainingService:
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
         """Send a stream's training data or the final model, whichever has the requested digest."""
         try:
-            with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
-                stream = self._connections.of_token(request.token, call.identity)
+            with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
+                stream = self._connections.stream_for_token(request.token, call.identity)
                 await self._send_dataset(stream, request, context)
         except MessageError as error:
-            if error.code != "stopped":  # a slow device is not a stranger
+            if error.code != "stopped":  # a download that timed out came from a known device
                 self._connections.reject_stranger(f"{context.peer()}: FetchDataset: {error}")
             await abort(context, error)
 
@@ -130,13 +130,17 @@ class TrainingService:
         connections = self._connections
         device = request.device_id
         try:
-            with self._peers.admitted(context, "device") as call, _WHILE_CONNECTED:
-                stream = connections.of_token(request.token, call.identity)
+            with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
+                stream = connections.stream_for_token(request.token, call.identity)
                 state = connections.recover_state(stream, device, request.plan_id)
-                connections.traffic.charge(stream, device, Direction.UP, request.ByteSize())
+                connections.traffic.count_call_message(
+                    stream, device, Direction.UP, request.ByteSize()
+                )
 
                 async def write(chunk: bytes, payload: int) -> None:
-                    connections.traffic.charge(stream, device, Direction.DOWN, len(chunk), payload)
+                    connections.traffic.count_call_message(
+                        stream, device, Direction.DOWN, len(chunk), payload
+                    )
                     await context.write(chunk)
 
                 await self._downloads.send(stream, lambda: encode_estimator_state(state), write)
@@ -146,8 +150,8 @@ class TrainingService:
     async def report_retransmissions(
         self, request: pb.ReportRetransmissionsRequest, context: _Context
     ) -> bytes:
-        """Count lost uplink bytes. This needs no admission, as only a joined connection counts."""
-        self._connections.traffic.retransmitted(context.peer(), request)
+        """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
+        self._connections.traffic.count_retransmissions(context.peer(), request)
         return b""
 
     async def _send_dataset(
@@ -155,7 +159,11 @@ class TrainingService:
     ) -> None:
         subsets = self._prepared.subsets_for(stream.devices)
         final_model = self._connections.final.dataset(stream, request.sha256)
-        digest, cached = final_model or self._describe(subsets)
+        cached: EncodedDataset | None
+        if final_model is None:
+            digest, cached = self._cached_description(subsets)
+        else:
+            digest, cached = final_model
 
         offset = request.offset
         if digest.sha256 != request.sha256:
@@ -171,7 +179,7 @@ class TrainingService:
 
         await self._downloads.send(
             stream,
-            chunks=lambda: (cached or self._dataset(subsets)).chunks(offset),
+            chunks=lambda: (cached or self._encode_subsets(subsets)).chunks(offset),
             write=write,
             dataset=range(offset, digest.size),
         )
@@ -183,9 +191,9 @@ class TrainingService:
 
         unnotified = self._connections.unnotified
         if unnotified.finished is not None and not self._connections.final.is_due(stream):
-            with _WHILE_CONNECTED:
+            with _IGNORE_LOST_PEER:
                 await context.write(unnotified.finished)
-                unnotified.told(devices)
+                unnotified.mark_notified(devices)
             return
 
         with self._connections.traffic.counting(stream):
@@ -198,7 +206,7 @@ class TrainingService:
         resume = self._connections.join(stream, replace=call.identity is not None)
 
         devices = stream.devices
-        digest, _ = self._describe(self._prepared.subsets_for(devices))
+        digest, _ = self._cached_description(self._prepared.subsets_for(devices))
         stream.send(
             encode_welcome(
                 self._prepared,
@@ -214,7 +222,7 @@ class TrainingService:
             hook.joined(devices, call)
 
         call.end = partial(self._connections.revoke, stream)
-        reader = asyncio.create_task(self._read(stream, context))
+        reader = asyncio.create_task(self._read_messages(stream, context))
         stream.on_end = reader.cancel
         try:
             await asyncio.wait({reader})
@@ -235,10 +243,10 @@ class TrainingService:
     ) -> tuple[tuple[int, ...], pb.Join]:
         lock = self._join_locks.setdefault(context.peer(), asyncio.Lock())
         try:
-            async with asyncio.timeout(_JOIN_S), lock:
+            async with asyncio.timeout(_JOIN_TIMEOUT_S), lock:
                 data = await context.read()
         except TimeoutError as error:  # the link may be down, so the device should try again
-            reason = f"no Join arrived within {_JOIN_S:.0f} s"
+            reason = f"no Join arrived within {_JOIN_TIMEOUT_S:.0f} s"
             raise MessageError(reason, Status.UNAVAILABLE, key="join", code="missing") from error
         if not isinstance(data, bytes):
             raise MessageError("the stream ended before sending Join", key="join", code="missing")
@@ -251,16 +259,16 @@ class TrainingService:
         self, subsets: Sequence[int]
     ) -> tuple[DatasetDigest, EncodedDataset | None]:
         """The digest of a dataset, and the dataset itself if it is small enough to cache."""
-        dataset = self._dataset(subsets)
+        dataset = self._encode_subsets(subsets)
         digest = dataset.digest()
         if digest.size > _MAX_CACHED_BYTES:
             return digest, None
         return digest, dataset
 
-    def _dataset(self, subsets: Sequence[int]) -> EncodedDataset:
+    def _encode_subsets(self, subsets: Sequence[int]) -> EncodedDataset:
         return encode_dataset(self._prepared.training_data(subsets))
 
-    async def _read(self, stream: Stream, context: _Context) -> None:
+    async def _read_messages(self, stream: Stream, context: _Context) -> None:
         """Forward messages until the stream ends; cut it off if it violates the protocol."""
         connections = self._connections
         async with self._downloads.while_progressing(stream):

@@ -12,7 +12,7 @@ from comlad_server._dispatch import ExchangeTraffic
 from comlad_server._events import format_devices
 
 # The suggested deadline, as a multiple of the measured time.
-_MARGIN = 1.5
+_DEADLINE_FACTOR = 1.5
 
 
 class SlowDevices:
@@ -22,33 +22,34 @@ class SlowDevices:
         self._deadline_s = devices.deadline_s
         self._warn = warn
         self._max_staleness = devices.max_staleness
-        self._expired: Counter[int] = Counter()  # asynchronous replies that were too stale
-        self._overdue: dict[int, ExchangeTraffic] = {}  # the latest one of each device
-        self._measured: dict[
-            int, ExchangeTraffic
-        ] = {}  # the latest of these that ended with a reply
+        # The number of asynchronous replies of each device that were too stale to be used.
+        self._expired_counts: Counter[int] = Counter()
+        # Each device's latest exchange (a round and its reply) that missed the deadline.
+        self._overdue: dict[int, ExchangeTraffic] = {}
+        # Each device's latest exchange that missed the deadline, but did end with a reply.
+        self._answered_late: dict[int, ExchangeTraffic] = {}
         self._missed_at: dict[int, float] = {}  # the time of each device's last missed deadline
         self._has_budget = devices.wait_budget is not None
-        self._late_replies: Counter[int] = Counter()  # by the first device of a process
+        self._late_reply_counts: Counter[int] = Counter()  # by the first device of a process
 
-    def overdue(self, traffic: ExchangeTraffic) -> None:
+    def note_overdue(self, traffic: ExchangeTraffic) -> None:
         """Record that an exchange has missed its deadline."""
         process = traffic.exchange.process
         self._overdue.update(dict.fromkeys(process, traffic))
         self._missed_at.update(dict.fromkeys(process, time.monotonic()))
 
-    def replied(self, traffic: ExchangeTraffic) -> None:
+    def note_late_reply(self, traffic: ExchangeTraffic) -> None:
         """Log a process's first late reply, and then the second, fourth, eighth and so on."""
         process = traffic.exchange.process
         first_device = process[0]
         if self._overdue.get(first_device) is not traffic:
             return
 
-        self._measured.update(dict.fromkeys(process, traffic))
-        self._late_replies[first_device] += 1
-        if _is_power_of_two(self._late_replies[first_device]):
+        self._answered_late.update(dict.fromkeys(process, traffic))
+        self._late_reply_counts[first_device] += 1
+        if _is_power_of_two(self._late_reply_counts[first_device]):
             subject = f"{format_devices(process)} replied after the deadline"
-            self._warn([f"{subject}: {self._advice(traffic)}"])
+            self._warn([f"{subject}: {self._deadline_advice(traffic)}"])
 
     def describe_delay(self, delayed: events.Delayed) -> str:
         """Name the devices that make the run slow, and the setting that limits their effect."""
@@ -63,20 +64,25 @@ class SlowDevices:
             "which leaves the slowest devices out of most rounds"
         )
 
-    def closed(self, closed: ClosedRound) -> None:
+    def note_expired_replies(self, closed: ClosedRound) -> None:
         """Log a device's first expired reply, and then the second, fourth, eighth and so on."""
         cohort = closed.opened.cohort
         max_staleness = closed.opened.plan.max_staleness
         if not (max_staleness and cohort.too_late):
             return
 
-        self._expired.update(cohort.too_late.keys())
-        devices = [device for device in cohort.too_late if _is_power_of_two(self._expired[device])]
+        self._expired_counts.update(cohort.too_late.keys())
+        devices = [
+            device for device in cohort.too_late if _is_power_of_two(self._expired_counts[device])
+        ]
         if devices:
             devices.sort()
-            rounds = cohort.round - min(cohort.too_late[device] for device in devices)
-            advice = staleness_advice(2 * rounds + 1, max_staleness)
-            self._warn([f"{format_devices(devices)} replied {rounds} rounds late: {advice}"])
+            oldest_round = min(cohort.too_late[device] for device in devices)
+            delay = cohort.round - oldest_round
+            # The next reply will take as long again, and starts one round later.
+            needed_staleness = 2 * delay + 1
+            advice = staleness_advice(needed_staleness, max_staleness)
+            self._warn([f"{format_devices(devices)} replied {delay} rounds late: {advice}"])
 
     def warnings(self, totals: Totals) -> list[str]:
         """Explain why devices were missing in most of their rounds, with one line per cause."""
@@ -87,7 +93,7 @@ class SlowDevices:
             # The run's summary covers the devices that are too slow for the grace period.
             if totals.needed_staleness[device] > self._max_staleness:
                 continue
-            if device in self._measured:
+            if device in self._answered_late:
                 slow.append(device)
             elif device in self._overdue:
                 unfinished.append(device)
@@ -104,9 +110,9 @@ class SlowDevices:
             cause = self._unfinished_advice([self._overdue[device] for device in unfinished])
             lines.append(f"{_describe_share(unfinished, totals)}: {cause}")
         if slow:
-            exchanges = [self._measured[device] for device in slow]
+            exchanges = [self._answered_late[device] for device in slow]
             slowest = max(exchanges, key=lambda traffic: traffic.exchange.seconds)
-            lines.append(f"{_describe_share(slow, totals)}: {self._advice(slowest)}")
+            lines.append(f"{_describe_share(slow, totals)}: {self._deadline_advice(slowest)}")
         return lines
 
     def _unfinished_advice(self, overdue: list[ExchangeTraffic]) -> str:
@@ -125,21 +131,22 @@ class SlowDevices:
             remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
         return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
 
-    def _advice(self, traffic: ExchangeTraffic) -> str:
+    def _deadline_advice(self, traffic: ExchangeTraffic) -> str:
         exchange = traffic.exchange
         down = readable_bytes(traffic.down_bytes)
         up = readable_bytes(traffic.up_bytes)
         measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
-        enough = _round_up(_MARGIN * max(exchange.seconds, self._deadline_s or 0))
+        suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s or 0))
         if self._deadline_s is None:
             return (
                 f"{measured}, with too little progress for the default deadline; "
-                f"set [devices] deadline_s = {enough:g} to wait that long, "
+                f"set [devices] deadline_s = {suggested_s:g} to wait that long, "
                 f"or always_await = {list(exchange.devices)}"
             )
         return (
             f"{measured}, but [devices] deadline_s is {self._deadline_s:g}; "
-            f"raise it to {enough:g}, remove it to wait for slow devices, or compress the messages"
+            f"raise it to {suggested_s:g}, remove it to wait for slow devices, "
+            "or compress the messages"
         )
 
 

@@ -15,7 +15,8 @@ from comlad.runs import MessageCounter
 from comlad.wire import Broadcast
 from comlad_server._limits import RejectionBudget
 
-# The number of small messages per device that may be queued for a process that does not read.
+# The number of small messages that may be queued for each device of a process, and again for the
+# process itself, since some messages concern no single device.
 _MAX_QUEUED = 32
 
 
@@ -28,7 +29,33 @@ class Stream:
     """The server's end of the gRPC stream to one device process.
 
     Messages are queued and written by a background task, so a slow process never blocks a round.
-    Small messages are sent first, then the list of checkpoints, and then the round.
+    Small messages are sent first. They are followed by the `Checkpoints` message, which lists the
+    rounds that the server has saved, and then by the chunks of the `Round` message.
+
+    Args:
+        devices: The ids of the process's devices. Messages refer to a device by its *slot*, which
+            is its index in this tuple.
+        write: Sends one encoded message. It raises `grpc.aio.BaseError` if the peer is gone.
+        peer: The address of the process, as gRPC reports it.
+        process_key: The secret that identifies the process when it reconnects. It is empty if the
+            `Join` message did not contain one.
+
+    Attributes:
+        message_bytes: The total size of all complete messages so far, in both directions.
+        token: Identifies the stream in the process's other gRPC calls, such as downloads.
+        backoff_keys: The device ids and, with TLS, the certificate's identity. If the server cuts
+            off the stream, it refuses new streams with any of them for a while.
+        rejections: Limits the number of rejected messages on this stream.
+        recovered: The ids of the devices that have fetched their estimator state.
+        state_chunks_left: The number of `StateChunk` messages that the process may still send.
+            Each request for a private state raises it.
+        wants_model: True if the process has asked for the final model, and has not confirmed it.
+        last_reported_round: The round of the last `Report` message; -1 before the first one.
+        interface: The network interface that carries the stream. Only --count-link sets it.
+        end_reason: The error that was passed to `abort`, if any.
+        on_end: Called when the server ends the stream.
+        tcp: Reads the kernel's byte counters of the connection; None if they are unavailable.
+        message_counter: Counts outgoing messages once the kernel has sent them; None without `tcp`.
     """
 
     def __init__(
@@ -38,65 +65,68 @@ class Stream:
         peer: str = "",
         process_key: bytes = b"",
     ) -> None:
-        self.devices = devices  # messages refer to a device by its slot: its index in this tuple
-        self.peer = peer  # the address, as gRPC reports it
-        self.process_key = process_key  # empty if Join has none
-        self.message_bytes = 0  # of all messages so far, in both directions
-        self.token = secrets.token_bytes(16)  # identifies the stream in other calls
-        # The server refuses reconnections with these keys for a while if it cuts off the stream.
+        self.devices = devices
+        self.peer = peer
+        self.process_key = process_key
+        self.message_bytes = 0
+        self.token = secrets.token_bytes(16)
         self.backoff_keys: tuple[Hashable, ...] = devices
         self.rejections = RejectionBudget(len(devices))
-        self.recovered: set[int] = set()  # devices that were sent their estimator state
-        self.due_chunks = 0  # an upper bound on the state chunks that audits have requested
-        self.wants_model = False  # the process asked for the final model and has not confirmed it
-        self.last_reported = -1  # the round of the last Report
-        self.interface: str | None = None  # its network interface; set only with --count-link
-        self.end_reason: MessageError | None = None  # the error with which the server ended it
+        self.recovered: set[int] = set()
+        self.state_chunks_left = 0
+        self.wants_model = False
+        self.last_reported_round = -1
+        self.interface: str | None = None
+        self.end_reason: MessageError | None = None
         self.on_end: Callable[[], object] = lambda: None
-        self.tcp: TcpCounter | None = None  # None if the connection cannot be counted
-        self.meter: MessageCounter | None = None  # counts messages once the kernel has sent them
+        self.tcp: TcpCounter | None = None
+        self.message_counter: MessageCounter | None = None
 
-        self._write = write  # raises grpc.aio.BaseError if the peer is gone
+        self._write = write
         self._queue: deque[bytes] = deque()
         self._checkpoints: bytes | None = None  # the unsent checkpoint list
         self._round: _QueuedRound | None = None
         self._model_id: int | None = None  # of the last model that was sent completely
-        self._takes_updates = False
+        self._supports_compression = False
         self._writer: asyncio.Task[None] | None = None
 
     def set_model(self, model_id: int | None) -> None:
-        """Record the model that the process claims to have already."""
-        self._model_id = model_id
-        self._takes_updates = model_id is not None
+        """Record the model id from the `Ready` message, which names the model that the process has.
 
-    def base_for(self, broadcast: Broadcast) -> int | None:
-        """Return the id of the process's model if the round may be sent as a change to it.
-
-        None means that the process needs the whole model.
+        By sending an id, the process also declares that it supports a compressed downlink.
         """
-        if broadcast.is_compressed and not self._takes_updates:
+        self._model_id = model_id
+        self._supports_compression = model_id is not None
+
+    def base_id_for(self, broadcast: Broadcast) -> int | None:
+        """Return the id of the base model for a delta; None if the process needs the full model."""
+        if broadcast.is_compressed and not self._supports_compression:
             return None
         return self._model_id
 
     def send_round(
         self,
         broadcast: Broadcast,
-        byte_count: Callable[[], MessageCounter],
-        base: int | None = None,
+        get_default_counter: Callable[[], MessageCounter],
+        base_id: int | None = None,
         offset: int = 0,
     ) -> None:
         """Queue a round, replacing any round that has not been sent completely.
 
         Args:
             broadcast: The encoded round.
-            byte_count: Returns the counter that is charged when a message is passed to gRPC. It is
-                used only if the stream has no `meter`.
-            base: The result of `base_for`.
+            get_default_counter: Returns the counter that is charged when a message is passed to
+                gRPC. It is used only if the stream has no `message_counter`.
+            base_id: The id of the model from which a delta may start. None sends the full model.
             offset: The byte position from which an interrupted transfer continues.
         """
-        messages = broadcast.messages(
-            self.devices, base, lambda: self.meter or byte_count(), offset
-        )
+
+        def get_counter() -> MessageCounter:
+            if self.message_counter is not None:
+                return self.message_counter
+            return get_default_counter()
+
+        messages = broadcast.messages(self.devices, base_id, get_counter, offset)
         self._round = _QueuedRound(broadcast.model_id, messages)
         self.rejections.round_sent()
         self._wake_writer()
@@ -105,7 +135,10 @@ class Stream:
         self._round = None
 
     def transferred(self) -> int:
-        """Return the bytes so far in both directions, with partial messages if TCP is counted."""
+        """Return the number of bytes that were sent and received so far.
+
+        Incomplete messages are included only if the kernel's TCP counters are available.
+        """
         return self.message_bytes if self.tcp is None else self.tcp.transferred()
 
     def send(self, message: bytes) -> None:
@@ -118,13 +151,13 @@ class Stream:
     def send_checkpoints(self, message: bytes, *, now: bool = True) -> None:
         """Queue the checkpoint list, replacing any unsent list.
 
-        Unless `now` is set, the list waits until a different message is queued.
+        With `now=False`, the list is not sent until a different message is queued.
         """
         self._checkpoints = message
         if now:
             self._wake_writer()
 
-    async def finish(self, message: bytes) -> None:
+    async def flush_and_end(self, message: bytes) -> None:
         """Drop the current round, send the queued messages and a final one, and end the stream."""
         self._checkpoints = None
         self._round = None
@@ -134,12 +167,12 @@ class Stream:
             await asyncio.wait([self._writer])
         self.on_end()
 
-    def end(self, reason: MessageError) -> None:
+    def abort(self, reason: MessageError) -> None:
         """End the stream with an error, without sending the queued messages."""
         self.end_reason = reason
         self.on_end()
 
-    def close(self) -> None:
+    def discard_unsent(self) -> None:
         """Drop unsent messages, after the stream has ended."""
         self._round = None  # frees the model
         if self._writer is not None:

@@ -7,7 +7,7 @@
 - The bytes of rounds that never get a record are reported as "unfinished".
 
 The server cannot see packets that were lost on their way to it. Devices therefore report how many
-bytes they retransmitted, and the server credits each with at most as many as it has received.
+bytes they retransmitted. The server caps a device's claim at the bytes received from that device.
 """
 
 import asyncio
@@ -29,9 +29,9 @@ from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
 # The interval at which connections without a stream are counted.
-_SWEEP_S = 1.0
+_SWEEP_INTERVAL_S = 1.0
 # At the end of a run, the server waits at most this long for bytes that are still in flight.
-_SETTLE_S = 2.5
+_MAX_SETTLE_S = 2.5
 # The polling interval during that wait.
 _POLL_S = 0.05
 _NO_TRAFFIC = Traffic(0, 0, 0, 0)
@@ -55,9 +55,9 @@ class _Meter:
         self.tcp = tcp
         self.stream = stream
         self.is_ready = False
-        self.claimed = 0  # the bytes that the device reports as retransmitted
+        self.lost_bytes = 0  # the bytes that the device reports as retransmitted
         self.previous: _Meter | None = None  # the meter of the same devices' previous connection
-        self._received = 0  # the kernel's totals at the last call of `take`
+        self._received = 0  # the kernel's totals at the last call of `flush`
         self._sent = 0
         self._unsent: deque[_UnsentMessage] = deque()
 
@@ -87,13 +87,13 @@ class _Meter:
         )
         self._unsent.append(message)
 
-    def claim(self, total: int) -> int:
-        """Record a claimed total of lost bytes, and return its increase."""
-        before = self.claimed
-        self.claimed = max(self.claimed, total)
-        return self.claimed - before
+    def update_lost_bytes(self, total: int) -> int:
+        """Record the total of lost bytes that the device reports, and return its increase."""
+        previous_total = self.lost_bytes
+        self.lost_bytes = max(previous_total, total)
+        return self.lost_bytes - previous_total
 
-    def take(self, byte_count: ByteCount) -> tuple[int, int]:
+    def flush(self, byte_count: ByteCount) -> tuple[int, int]:
         """Add the sent messages to `byte_count`; return the (up, down) TCP bytes that are new."""
         info = self.tcp.read()
         while self._unsent and self._unsent[0].end <= info.sent_once:
@@ -124,21 +124,21 @@ class TrafficCounter:
         # The peers whose connections have outlived their streams.
         self._peers_without_stream: set[str] = set()
         # The retransmitted bytes that a device may still claim, by the first device of its stream.
-        self._credit: Counter[int] = Counter()
+        self._claimable_bytes: Counter[int] = Counter()
         self._latest_meters: dict[int, _Meter] = {}  # by the first device of the stream
         self._sweep: asyncio.TimerHandle | None = None
         self._is_closed = False
 
-    def opened(self, round: int, byte_count: ByteCount) -> None:
+    def begin_round(self, round: int, byte_count: ByteCount) -> None:
         """Charge traffic to this round from now on."""
         self.current = byte_count
         self._unrecorded[round] = byte_count
 
-    def closed(self) -> None:
+    def end_round(self) -> None:
         """Charge traffic to the setup until the next round opens."""
         self.current = self._setup
 
-    def recorded(self, round: int) -> None:
+    def forget_round(self, round: int) -> None:
         """Forget a round whose record now contains its bytes."""
         del self._unrecorded[round]
 
@@ -152,9 +152,9 @@ class TrafficCounter:
             meter.stream = stream
             meter.is_ready = False
             stream.tcp = meter.tcp
-            stream.meter = meter
+            stream.message_counter = meter
 
-        address = unquote(peer).partition(":")[2]  # a peer looks like ipv4:HOST:PORT
+        _, _, address = unquote(peer).partition(":")  # a peer looks like ipv4:HOST:PORT
         if warning := self.congestion.apply(stream.tcp, address):
             self._observe({"event": "warning", "reason": warning})
 
@@ -165,7 +165,7 @@ class TrafficCounter:
                 self._peers_without_stream.add(peer)
                 self._count_ended(peer)
 
-    def ready(self, stream: Stream, ready: Collection[Stream]) -> None:
+    def mark_ready(self, stream: Stream, ready: Collection[Stream]) -> None:
         """Charge the earlier traffic of a stream that has just become ready to the setup.
 
         `ready` contains all streams that are ready.
@@ -184,7 +184,7 @@ class TrafficCounter:
         """
         for stream in streams:
             if meter := self._meter_of(stream):
-                self._take(meter, byte_count)
+                self._flush_meter(meter, byte_count)
             elif stream in ready and not self._is_closed:
                 byte_count.add_tcp(stream.devices, None)
         if self.links is not None:
@@ -192,7 +192,7 @@ class TrafficCounter:
             for devices, traffic in self.links.count(streams, others):
                 byte_count.add_link(devices, traffic)
 
-    def charge(
+    def count_call_message(
         self, stream: Stream, device: int, direction: Direction, size: int, payload: int = 0
     ) -> None:
         """Count a device's message that is part of a separate call, such as a download.
@@ -201,36 +201,42 @@ class TrafficCounter:
         `payload` is the size of the data in it.
         """
         counter: MessageCounter = self.current
-        if stream.meter and direction is Direction.DOWN:
-            counter = stream.meter
+        if stream.message_counter and direction is Direction.DOWN:
+            counter = stream.message_counter
         part = MessagePart(slot=stream.devices.index(device), payload_bytes=payload, bytes=size)
         counter.add_message(direction, [stream.devices], size, 0, [part])
 
-    def retransmitted(self, peer: str, report: pb.ReportRetransmissionsRequest) -> None:
+    def count_retransmissions(self, peer: str, report: pb.ReportRetransmissionsRequest) -> None:
         """Count the bytes that a device reports as lost, on this and its previous connection."""
         meter = self._meters.get(peer)
         if meter is None:
             return
 
-        lost = meter.claim(report.bytes)
+        lost = meter.update_lost_bytes(report.bytes)
         previous = meter.previous
         if previous is not None:
             received = previous.tcp.read().received
-            # If the device reports more acknowledged bytes than arrived, it means a different
-            # connection. TCP counts the SYN as one acknowledged byte.
-            if report.previous_acknowledged <= received + 1:
-                lost += previous.claim(report.previous_sent - received)
-        self._take(meter, lost=lost)
+            # If the device reports more acknowledged bytes than arrived, its report is about a
+            # different connection. TCP counts the SYN as one acknowledged byte.
+            is_same_connection = report.previous_acknowledged <= received + 1
+            if is_same_connection:
+                lost += previous.update_lost_bytes(report.previous_sent - received)
+        self._flush_meter(meter, lost=lost)
 
     async def settle(self, ended_at: float, *, is_interrupted: bool) -> None:
-        """Wait for remote devices to receive queued data and to report their retransmissions."""
+        """Wait for remote devices to receive queued data and to report their retransmissions.
+
+        Args:
+            ended_at: The monotonic time at which the run ended. The time limit counts from it.
+            is_interrupted: Whether the server has aborted the devices' streams.
+        """
         remote = [meter.tcp for meter in self._meters.values() if meter.tcp.is_remote]
         if not remote:
             return
 
         rtt_s = max(tcp.read().rtt_us for tcp in remote) / 1e6
         reports_due_at = ended_at + 2 * (RETRANSMISSIONS_S + rtt_s)
-        while (now := time.monotonic()) < ended_at + _SETTLE_S:
+        while (now := time.monotonic()) < ended_at + _MAX_SETTLE_S:
             # Interrupted devices must first reconnect, so they get the whole time.
             expects_reports = is_interrupted or now < reports_due_at
             if not expects_reports and not any(tcp.read().unsent for tcp in remote):
@@ -241,7 +247,7 @@ class TrafficCounter:
         """Count all remaining traffic, and add the rounds without a record to `unfinished`."""
         self.count(ready, ready, self.current)
         for meter in self._meters.values():
-            self._take(meter)
+            self._flush_meter(meter)
             meter.tcp.close()
         with_interface = [meter.stream for meter in self._meters.values() if meter.stream.interface]
         self.count(with_interface, ready=(), byte_count=self._setup)
@@ -274,7 +280,7 @@ class TrafficCounter:
         self._meters[peer] = meter
         if previous := self._latest_meters.get(stream.devices[0]):
             meter.previous = previous
-            previous.previous = None
+            previous.previous = None  # so that reconnections do not build up a chain of meters
         self._latest_meters[stream.devices[0]] = meter
         return meter
 
@@ -282,32 +288,36 @@ class TrafficCounter:
         meter = self._meters.get(stream.peer)
         return meter if meter is not None and meter.stream is stream else None
 
-    def _take(self, meter: _Meter, byte_count: ByteCount | None = None, lost: int = 0) -> None:
+    def _flush_meter(
+        self, meter: _Meter, byte_count: ByteCount | None = None, lost: int = 0
+    ) -> None:
         """Move a meter's new bytes to a byte count, with `lost` bytes claimed as retransmitted."""
         if byte_count is None:
             byte_count = self.current if meter.is_ready else self._setup
         # A peer that is not ready is charged to its first device only. It could otherwise create an
         # entry for every combination of device ids.
         devices = meter.stream.devices if meter.is_ready else meter.stream.devices[:1]
-        up, down = meter.take(byte_count)
+        up, down = meter.flush(byte_count)
         byte_count.add_tcp(devices, (up, down))
 
         first_device = devices[0]
-        self._credit[first_device] += up
-        retransmitted = min(lost, self._credit[first_device])
+        self._claimable_bytes[first_device] += up
+        retransmitted = min(lost, self._claimable_bytes[first_device])
         if retransmitted:
-            self._credit[first_device] -= retransmitted
+            self._claimable_bytes[first_device] -= retransmitted
             byte_count.add_retransmitted(devices, retransmitted)
 
     def _count_ended(self, peer: str) -> None:
         """Count a connection without a stream, and release it once it has closed."""
         meter = self._meters[peer]
-        self._take(meter)
+        self._flush_meter(meter)
         if not meter.tcp.read().is_open:
             self._peers_without_stream.remove(peer)
             self._meters.pop(peer).tcp.close()
         elif self._sweep is None:
-            self._sweep = asyncio.get_running_loop().call_later(_SWEEP_S, self._count_all_ended)
+            self._sweep = asyncio.get_running_loop().call_later(
+                _SWEEP_INTERVAL_S, self._count_all_ended
+            )
 
     def _count_all_ended(self) -> None:
         self._sweep = None
@@ -324,7 +334,7 @@ class LinkCounter:
     def __init__(self) -> None:
         if sys.platform != "linux":
             raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
-        self._before = _read_counters()
+        self._last_counters = _read_counters()
         self._devices: dict[str, tuple[int, ...]] = {}  # the device ids by interface name
 
     def add(self, stream: Stream) -> None:
@@ -357,9 +367,9 @@ class LinkCounter:
         names -= {stream.interface for stream in others}
         counters = _read_counters() if names else {}
         for name in sorted(names):
-            before = self._before.get(name, _NO_TRAFFIC)
+            before = self._last_counters.get(name, _NO_TRAFFIC)
             after = counters.get(name, _NO_TRAFFIC)
-            self._before[name] = after
+            self._last_counters[name] = after
             increases = [new - old for old, new in zip(before, after, strict=True)]
             if min(increases) < 0:  # the interface was removed, so its last traffic is unknown
                 yield self._devices[name], None

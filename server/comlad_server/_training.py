@@ -17,7 +17,7 @@ from comlad_server._connections import Connections
 from comlad_server._events import Observer
 from comlad_server._features import server_hooks
 from comlad_server._peers import Peers
-from comlad_server._recorder import Recorder
+from comlad_server._recorder import Recorder, TimedRound
 from comlad_server._service import TrainingService
 from comlad_server._waiting import Waiter
 from comlad_server._work import HookWorker
@@ -48,7 +48,7 @@ class TrainingRun:
 
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
         session.hooks = [*session.hooks, *connections.hooks]
-        for device in session.last_excluded:  # a device that is not banned was revoked
+        for device in session.last_excluded:  # unless an audit banned it, it was revoked
             connections.exclude_revoked(device, "its certificate was revoked")
 
         self.service = TrainingService(prepared, connections, peers)
@@ -57,7 +57,15 @@ class TrainingRun:
         self._waiter = Waiter(connections, self._recorder, self._worker)
 
     async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
-        """Run all rounds, and return the summary; it is written even if RoundError is raised."""
+        """Run all rounds, write the results, and return the summary.
+
+        Args:
+            transport: The description of the transport for the summary.
+            max_connections: The number of connections that the limit on open files allows.
+
+        Raises:
+            RoundError: The run ended early. The summary has been written nevertheless.
+        """
         session = self._session
         connections = self.connections
         self._announce_resumption()
@@ -113,7 +121,7 @@ class TrainingRun:
         connections.emit("started", round=self._session.state.round)
         connections.count_traffic()
         connections.totals.start_clock()
-        self._recorder.save_restart()
+        self._recorder.save_after_resume()
 
     async def _wait_to_open(self) -> bool:
         """Wait until the next round may open; return False if the run ends first."""
@@ -131,8 +139,8 @@ class TrainingRun:
         may_close = await self._waiter.wait()
         if not may_close:
             return False
-        is_over = await self._recorder.poll()
-        return not is_over
+        await self._recorder.record_finished_evaluation()
+        return not self._session.is_over
 
     async def _run_rounds(self) -> None:
         session = self._session
@@ -142,23 +150,23 @@ class TrainingRun:
             if not await self._wait_to_open():
                 return
 
-            started = time.perf_counter()
+            opened_at = time.perf_counter()
             opened = self._open_round()
             await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
-            await recorder.record()  # only now, because devices are idle until the broadcast
+            await recorder.record()  # the previous round, which would have delayed the broadcast
             if not await self._wait_to_close():
                 return
 
-            replied = time.perf_counter()
+            replied_at = time.perf_counter()
             closed = await self._close_round(opened)
-            reply_seconds = replied - started
-            close_seconds = time.perf_counter() - replied
-            recorder.closed = closed, reply_seconds, close_seconds
+            reply_seconds = replied_at - opened_at
+            close_seconds = time.perf_counter() - replied_at
+            recorder.unrecorded = TimedRound(closed, reply_seconds, close_seconds)
 
             may_stop = session.may_stop_after(closed)
-            del opened, closed  # they hold the round's model
+            del opened, closed  # frees the round's model as soon as it is recorded
             if session.is_over:  # a hook may still add rounds
-                await recorder.complete()
+                await recorder.finish_hook_work()
             elif may_stop:
                 await recorder.record_all()
             connections.run_is_over = session.is_over
@@ -185,10 +193,10 @@ class TrainingRun:
         opened.reports = claims.take_reports()
 
         closed = self._session.close_round(opened)
-        connections.traffic.closed()
+        connections.traffic.end_round()
         connections.close()
         self._worker.closed(closed)
-        connections.slow.closed(closed)
+        connections.slow.note_expired_replies(closed)
         return closed
 
     def stop(self, reason: str) -> None:
@@ -215,11 +223,11 @@ class TrainingRun:
         session = self._session
         connections = self.connections
         totals = self._results.totals
-        ended = time.monotonic()
+        ended_at = time.monotonic()
         self._stop_hooks()
         connections.run_is_over = True
         connections.close()
-        write = self._results.finish_run
+        write_summary = self._results.finish_run
         try:
             await self._recorder.record_all()
             seconds = totals.seconds
@@ -228,21 +236,21 @@ class TrainingRun:
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 provisional = self._summary(transport, seconds) | {"provisional": True}
                 self._results.finish_run(self._prepared, session, provisional)
-                write = self._results.update_run
+                write_summary = self._results.update_run
                 await self._deliver_final_model()
-                ended = time.monotonic()
+                ended_at = time.monotonic()
             # Stop the transfers of the last round, so that the summary has all of their bytes.
             for stream in connections.ready:
                 stream.drop_round()
             is_interrupted = session.failure is not None and session.is_resumable
             if is_interrupted:
                 connections.interrupt()
-            await connections.traffic.settle(ended, is_interrupted=is_interrupted)
+            await connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
         finally:
             connections.traffic.close(connections.ready, totals.unfinished)
 
         summary = self._summary(transport, seconds)
-        write(self._prepared, session, summary)
+        write_summary(self._prepared, session, summary)
         return summary
 
     def _summary(self, transport: str, seconds: float) -> dict[str, Any]:

@@ -65,7 +65,7 @@ class StateUploads:
         self._method = method
         self._min_bytes_per_s = devices.min_bytes_per_s
         self._stream_of = stream_of
-        self._byte_count = byte_count
+        self._get_default_count = byte_count
         self._uploads: dict[StateRequest, _Upload] = {}
 
         vectors = method.state.vector_count
@@ -99,8 +99,8 @@ class StateUploads:
         """
         chunk = parse_state_chunk(data)
         status = Status.RESOURCE_EXHAUSTED
-        stream.due_chunks -= 1
-        if stream.due_chunks < 0:
+        stream.state_chunks_left -= 1
+        if stream.state_chunks_left < 0:
             raise MessageError("no state was requested from this stream", status, code="unexpected")
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
         if upload is None or upload.stream is not stream:
@@ -178,7 +178,7 @@ class StateUploads:
         message = encode_state_request(request, offset=len(upload.data))
         with suppress(ConnectionError):
             stream.send(message)
-            stream.due_chunks += self._max_bytes // STATE_CHUNK_BYTES + 1
+            stream.state_chunks_left += self._max_bytes // STATE_CHUNK_BYTES + 1
             self._count(Direction.DOWN, stream, request.device, message)
 
     def _decode(self, upload: _Upload) -> None:
@@ -196,5 +196,5 @@ class StateUploads:
             upload.failure = "it no longer has that state"
 
     def _count(self, direction: Direction, stream: Stream, device: int, message: bytes) -> None:
-        byte_count = self.charged_to or self._byte_count()
+        byte_count = self.charged_to or self._get_default_count()
         count_state_message(byte_count, direction, stream.devices, device, message)

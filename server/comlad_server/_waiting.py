@@ -11,11 +11,14 @@ from comlad_server._recorder import Recorder
 from comlad_server._work import HookWorker
 
 # The interval between measurements of the devices' progress.
-_MEASURE_S = 1.0
+_MEASUREMENT_INTERVAL_S = 1.0
 
 
 class Waiter:
-    """Sends the coordinator its ticks. Raises RoundError if the run must stop."""
+    """Waits for the coordinator, which learns from `Tick` events that time has passed.
+
+    The methods raise RoundError if the run must stop.
+    """
 
     def __init__(self, connections: Connections, recorder: Recorder, worker: HookWorker) -> None:
         self._worker = worker
@@ -24,22 +27,23 @@ class Waiter:
         self._recorder = recorder
 
     def may_proceed(self) -> bool:
-        """Return True if a round may now open or close, or the run may finish."""
+        """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
         actions = self._connections.dispatcher.handle(events.Tick())
         for action in actions:
             if isinstance(action, events.Stop):
                 raise action.error
-            self._log(action)
+            self._log_notice(action)
         permissions = events.MayOpen | events.MayClose | events.MayFinish
         return any(isinstance(action, permissions) for action in actions)
 
     async def wait(self) -> bool:
         """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
-        interval_s = min(_MEASURE_S, self._coordinator.devices.deadline_s or math.inf)
+        interval_s = min(_MEASUREMENT_INTERVAL_S, self._coordinator.devices.deadline_s or math.inf)
         next_measurement = time.monotonic() + interval_s
         while not self.may_proceed():
-            await self._sleep(until=next_measurement)
-            if await self._recorder.poll():
+            await self._wait_and_run_hooks(until=next_measurement)
+            await self._recorder.record_finished_evaluation()
+            if self._recorder.is_run_over:
                 return False
             if time.monotonic() >= next_measurement:
                 self._connections.dispatcher.measure_progress()
@@ -50,7 +54,7 @@ class Waiter:
         """Wait until the first round may open."""
         while not self.may_proceed():
             self._check_capacity(max_connections)
-            await self._sleep()
+            await self._wait_and_run_hooks()
 
     async def wait_for_final_model(self) -> None:
         """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
@@ -58,21 +62,24 @@ class Waiter:
         next_measurement = time.monotonic()
         with suppress(RoundError):
             while not connections.is_stopped and not self.may_proceed():
-                await self._sleep(until=next_measurement)
+                await self._wait_and_run_hooks(until=next_measurement)
                 if time.monotonic() >= next_measurement:
-                    measured = connections.final.measure(connections.streams.values())
+                    measured = connections.final.measure_progress(connections.streams.values())
                     connections.dispatcher.handle(measured)
-                    next_measurement = time.monotonic() + _MEASURE_S
+                    next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
 
-    async def _sleep(self, until: float = math.inf) -> None:
-        """Wait for a change, but no longer than the coordinator or the caller allows."""
+    async def _wait_and_run_hooks(self, until: float = math.inf) -> None:
+        """Wait for a change, and then let the hooks react to it.
+
+        The wait ends early at the coordinator's next wakeup, or at the monotonic time `until`.
+        """
         wakeup = min(self._coordinator.next_wakeup(), until)
         timeout_s = None if wakeup == math.inf else wakeup - time.monotonic()
         await self._connections.wait_for_change(timeout_s)
         await self._worker.while_waiting()
 
     def _check_capacity(self, max_connections: int) -> None:
-        """Stop if the limit on open files keeps out devices that the start needs."""
+        """Raise RoundError if the limit on open files keeps too many devices from joining."""
         devices = self._coordinator.devices
         ready = self._connections.ready
         has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.count)
@@ -85,7 +92,7 @@ class Waiter:
                 code="unavailable",
             )
 
-    def _log(self, action: Action) -> None:
+    def _log_notice(self, action: Action) -> None:
         connections = self._connections
         match action:
             case events.Waiting(devices, advice):
@@ -106,6 +113,6 @@ class Waiter:
         connections = self._connections
         for process in missed.overdue:
             if (traffic := connections.dispatcher.owed_by(process)) is not None:
-                connections.slow.overdue(traffic)
+                connections.slow.note_overdue(traffic)
         fields = {} if self._coordinator.devices.deadline_s else {"waited_s": missed.seconds}
         connections.emit("late", round=missed.round, devices=missed.devices, **fields)

@@ -18,7 +18,7 @@ _LONG_COMPUTATION_S = 0.005
 
 
 class HookWorker:
-    """The server's way to perform `Work`. Only the round loop calls it, so work never overlaps."""
+    """Performs the `Work` items of hooks. Only the round loop calls it, so work never overlaps."""
 
     def __init__(self, session: Session, connections: Connections) -> None:
         self._session = session

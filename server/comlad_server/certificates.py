@@ -5,7 +5,6 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import count
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -21,9 +20,12 @@ from comlad.runs import translate_read_errors
 logger = logging.getLogger(__name__)
 
 FileTimes = tuple[int | None, ...]
-# The lowest 80 bits of a serial number are random. The leading bits identify the key, and stay the
-# same when the certificate is renewed.
+# `comlad keys` makes the lowest 80 bits of a certificate's serial number random. The leading bits
+# identify the certificate's public key, so the server recognizes a banned key after a renewal.
 SERIAL_RANDOM_BITS = 80
+
+_CLOCK_POLL_S = 1
+_POLLS_PER_WARNING = 60
 
 
 class RevocationList(NamedTuple):
@@ -33,47 +35,61 @@ class RevocationList(NamedTuple):
     dates_by_serial: Mapping[int, datetime] = {}
 
 
+class _Certificates(NamedTuple):
+    ca: x509.Certificate  # from ca.pem
+    host: x509.Certificate  # from cert.pem
+
+
 def check_keys(keys: TlsCredentials, identity: PeerIdentity) -> x509.Certificate:
     """Check that the key, certificate and CA match each other and the identity.
+
+    This does not check the validity period; see `check_validity_period`.
 
     Returns:
         The certificate.
 
     Raises:
-        ConfigError: A file is invalid or does not match. Dates are left to `check_validity_period`.
+        ConfigError: A file is invalid or does not match.
     """
     directory = keys.directory
-    ca, certificate = _certificates(keys).values()
+    certificates = _load_certificates(keys)
+    certificate = certificates.host
     try:
         key = load_pem_private_key(keys.key, None)
     except (ValueError, TypeError) as error:
-        raise _bad_file(directory / "key.pem", f"is not a private key ({error})") from error
+        raise _file_error(directory / "key.pem", f"is not a private key ({error})") from error
     if key.public_key() != certificate.public_key():
-        raise _bad_file(directory / "key.pem", "does not match cert.pem", "mismatch")
+        raise _file_error(directory / "key.pem", "does not match cert.pem", "mismatch")
 
     try:
-        certificate.verify_directly_issued_by(ca)
+        certificate.verify_directly_issued_by(certificates.ca)
     except (InvalidSignature, ValueError, TypeError) as error:
-        raise _bad_file(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
+        raise _file_error(directory / "cert.pem", "was not issued by ca.pem", "mismatch") from error
 
-    expected = [identity.uri, SERVER_NAME] if identity == SERVER_IDENTITY else [identity.uri]
-    names = _names(certificate)
+    expected = [identity.uri]
+    if identity == SERVER_IDENTITY:  # TLS clients verify a DNS name, not a URI
+        expected.append(SERVER_NAME)
+    names = _alternative_names(certificate)
     if names != expected:
         problem = f"is for {', '.join(names) or 'nobody'}, not for {', '.join(expected)}"
-        raise _bad_file(directory / "cert.pem", problem, "mismatch")
+        raise _file_error(directory / "cert.pem", problem, "mismatch")
     return certificate
 
 
 def check_validity_period(keys: TlsCredentials) -> None:
-    """Raise ConfigError if the certificate or that of the CA is not valid now."""
+    """Raise ConfigError if the host or CA certificate has expired or is not valid yet."""
     now = datetime.now(UTC)
-    for path, certificate in _certificates(keys).items():
-        first = certificate.not_valid_before_utc
-        last = certificate.not_valid_after_utc
-        if not first <= now <= last:
-            problem = f"is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}, but it is "
-            problem += f"now {now:%Y-%m-%d %H:%M} UTC; renew it with comlad keys --sign or --renew"
-            raise _bad_file(path, problem, "invalid-value")
+    certificates = _load_certificates(keys)
+    for file_name, certificate in (("ca.pem", certificates.ca), ("cert.pem", certificates.host)):
+        valid_from = certificate.not_valid_before_utc
+        valid_until = certificate.not_valid_after_utc
+        if not valid_from <= now <= valid_until:
+            problem = (
+                f"is valid from {valid_from:%Y-%m-%d %H:%M} to {valid_until:%Y-%m-%d %H:%M}, "
+                f"but it is now {now:%Y-%m-%d %H:%M} UTC; "
+                "renew it with comlad keys --sign or --renew"
+            )
+            raise _file_error(keys.directory / file_name, problem, "invalid-value")
 
 
 async def wait_for_clock(directory: Path) -> None:
@@ -81,21 +97,24 @@ async def wait_for_clock(directory: Path) -> None:
 
     A host without a battery-backed clock boots with an old date, until it has synchronized.
     """
-    for seconds in count():
+    poll_count = 0
+    while True:
         keys = read_keys(directory, SERVER_IDENTITY)
         now = datetime.now(UTC)
         path = keys.directory / "cert.pem"
-        first = _load(path, keys.certificate).not_valid_before_utc
-        if first <= now:
+        valid_from = _parse_certificate(path, keys.certificate).not_valid_before_utc
+        if valid_from <= now:
             return
-        if seconds % 60 == 0:
+
+        if poll_count % _POLLS_PER_WARNING == 0:
             text = "%s is valid from %s, but the local clock shows %s UTC; waiting"
-            logger.warning(text, path, f"{first:%Y-%m-%d %H:%M}", f"{now:%Y-%m-%d %H:%M}")
-        await asyncio.sleep(1)
+            logger.warning(text, path, f"{valid_from:%Y-%m-%d %H:%M}", f"{now:%Y-%m-%d %H:%M}")
+        poll_count += 1
+        await asyncio.sleep(_CLOCK_POLL_S)
 
 
 def read_audit_revocations(directory: Path) -> dict[int, str]:
-    """Map the serial number of each certificate that an audit revoked to the reason."""
+    """Return the reasons for revocations by audits, keyed by certificate serial number."""
     reasons = {}
     for file in sorted(directory.glob("caught/*.txt")):
         with translate_read_errors(file):
@@ -103,27 +122,31 @@ def read_audit_revocations(directory: Path) -> dict[int, str]:
     return reasons
 
 
-def read_revocation_list(path: Path, ca: bytes) -> RevocationList:
-    """Read a PEM revocation list, and verify its signature with the CA certificate."""
-    key = _load(path.with_name("ca.pem"), ca).public_key()
+def read_revocation_list(path: Path, ca_pem: bytes) -> RevocationList:
+    """Read a PEM revocation list, and verify its signature with the CA certificate.
+
+    Raises:
+        ConfigError: The list or the CA certificate is invalid, or the CA did not sign the list.
+    """
+    key = _parse_certificate(path.with_name("ca.pem"), ca_pem).public_key()
     try:
         crl = x509.load_pem_x509_crl(path.read_bytes())
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
         dates = {entry.serial_number: entry.revocation_date_utc for entry in crl}
         is_signed = crl.is_signature_valid(cast(CertificateIssuerPublicKeyTypes, key))
     except Exception as error:  # cryptography raises many types for invalid files
-        raise _bad_file(path, f"is not a certificate revocation list ({error})") from error
+        raise _file_error(path, f"is not a certificate revocation list ({error})") from error
     if not is_signed:
-        raise _bad_file(path, "was not signed by ca.pem", "mismatch")
+        raise _file_error(path, "was not signed by ca.pem", "mismatch")
     return RevocationList(number, dates)
 
 
 def expiry_dates(keys: TlsCredentials) -> dict[str, float]:
     """The expiry times of the server and CA certificates, in Unix time."""
-    ca, certificate = _certificates(keys).values()
+    certificates = _load_certificates(keys)
     return {
-        "server": certificate.not_valid_after_utc.timestamp(),
-        "authority": ca.not_valid_after_utc.timestamp(),
+        "server": certificates.host.not_valid_after_utc.timestamp(),
+        "authority": certificates.ca.not_valid_after_utc.timestamp(),
     }
 
 
@@ -136,24 +159,25 @@ def file_times(directory: Path, *names: str) -> FileTimes:
     return tuple(times.get(name) for name in names)
 
 
-def _certificates(keys: TlsCredentials) -> dict[Path, x509.Certificate]:
-    """Map the paths of ca.pem and cert.pem, in this order, to their certificates."""
-    files = {keys.directory / "ca.pem": keys.ca, keys.directory / "cert.pem": keys.certificate}
-    return {path: _load(path, data) for path, data in files.items()}
+def _load_certificates(keys: TlsCredentials) -> _Certificates:
+    return _Certificates(
+        ca=_parse_certificate(keys.directory / "ca.pem", keys.ca),
+        host=_parse_certificate(keys.directory / "cert.pem", keys.certificate),
+    )
 
 
-def _load(path: Path, data: bytes) -> x509.Certificate:
+def _parse_certificate(path: Path, data: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(data)
     except ValueError as error:
-        raise _bad_file(path, f"is not a certificate ({error})") from error
+        raise _file_error(path, f"is not a certificate ({error})") from error
 
 
-def _bad_file(path: Path, problem: str, code: ErrorCode = "unreadable") -> ConfigError:
+def _file_error(path: Path, problem: str, code: ErrorCode = "unreadable") -> ConfigError:
     return ConfigError(f"{path} {problem}", key="--keys", code=code)
 
 
-def _names(certificate: x509.Certificate) -> list[str]:
+def _alternative_names(certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:

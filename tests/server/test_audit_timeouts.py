@@ -45,7 +45,7 @@ def test_waits_while_the_state_makes_progress(
         with suppress(TimeoutError):
             await asyncio.wait_for(changed.wait(), timeout_s)
 
-    stream = MagicMock(devices=(0,), due_chunks=0)
+    stream = MagicMock(devices=(0,), state_chunks_left=0)
     connections = MagicMock(wait_for_change=wait_for_change)
     connections.stream_of.return_value = stream
     connections.dispatcher.elapsed = round_s

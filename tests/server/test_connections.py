@@ -108,9 +108,9 @@ def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     connections, opened, (stream,) = connect((1, 3))
     before = opened.byte_count.totals()["down"]["message"]
 
-    connections.traffic.charge(stream, 3, Direction.UP, 11)
-    connections.traffic.charge(stream, 3, Direction.DOWN, 100, 40)
-    connections.traffic.charge(stream, 3, Direction.DOWN, 20, 8)
+    connections.traffic.count_call_message(stream, 3, Direction.UP, 11)
+    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 100, 40)
+    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 20, 8)
 
     counted = opened.byte_count.by_device()
     assert counted["down"] == {"payload": [0, 0, 0, 48, 0], "message": [0, 0, 0, 120, 0]}

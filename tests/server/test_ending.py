@@ -29,7 +29,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
         stream.tcp = MagicMock(is_remote=True)
         unnotified = _ending.UnnotifiedDevices(events.append)
         unnotified.expect([], b"the end")
-        await unnotified.tell([stream])
+        await unnotified.notify_and_wait([stream])
         staying = asyncio.create_task(unnotified.wait(10 * PATIENCE_S))
         async with asyncio.timeout(PATIENCE_S):
             while not staying.done():

@@ -68,4 +68,4 @@ class TestRejectionBudget:
         for _ in range(10**4):
             budget.round_sent()
 
-        assert budget.due_replies == 2000
+        assert budget.expected_replies == 2000

@@ -30,7 +30,7 @@ async def run_rounds(
                 break
             results.add_round(record)
             recorder._save_if_due()
-            while (task := recorder._saving) and not task.done():
+            while (task := recorder._save_task) and not task.done():
                 await asyncio.sleep(0)
         totals.strangers = 7
         await recorder.save_last()

@@ -51,7 +51,7 @@ class VirtualServer:
         def start_computing(*_: object) -> None:
             self._reply_times[device] = self._now + self._compute_s[device]
 
-        return Mock(devices=(device,), send_round=start_computing, base_for=lambda _: None)
+        return Mock(devices=(device,), send_round=start_computing, base_id_for=lambda _: None)
 
     def _advance(self) -> None:
         """Move on to the next reply or to the coordinator's wakeup, whichever comes first."""

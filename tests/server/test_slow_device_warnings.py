@@ -27,10 +27,10 @@ def traffic_of(device: int, sent_at: float = 0.0) -> ExchangeTraffic:
 def miss(hook: SlowDevices, device: int, seconds: float | None) -> None:
     """Let a device miss a deadline, and reply after that many seconds, or never."""
     traffic = traffic_of(device)
-    hook.overdue(traffic)
+    hook.note_overdue(traffic)
     if seconds is not None:
         traffic.exchange.replied_at = seconds
-        hook.replied(traffic)
+        hook.note_late_reply(traffic)
 
 
 def totals_of(*accepted: int) -> Totals:
@@ -86,7 +86,7 @@ def test_states_how_long_it_waited_for_a_reply_that_never_came(
     monkeypatch.setattr(_slow_devices, "time", clock)
     hook = SlowDevices(Devices(2, deadline_s=10.0), lambda _: None)
     traffic = traffic_of(1, sent_at=5.0)
-    hook.overdue(traffic)
+    hook.note_overdue(traffic)
     traffic.exchange.is_owed = is_owed
 
     (warning,) = hook.warnings(totals_of(12, 0))

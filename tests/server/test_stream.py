@@ -61,7 +61,7 @@ def run(scene: Callable[[Stream, Peer], Awaitable[None]]) -> None:
         peer = Peer()
         stream = Stream((0,), peer.write)
         await scene(stream, peer)
-        stream.close()
+        stream.discard_unsent()
 
     asyncio.run(play())
 
@@ -71,7 +71,7 @@ counted = ByteCount(1)
 
 
 def send(stream: Stream, round: Broadcast) -> None:
-    stream.send_round(round, lambda: counted, stream.base_for(round))
+    stream.send_round(round, lambda: counted, stream.base_id_for(round))
 
 
 def test_drops_a_half_sent_round_for_a_newer_one() -> None:
@@ -156,7 +156,7 @@ def test_finishes_without_the_rest_of_a_round() -> None:
     async def scene(stream: Stream, peer: Peer) -> None:
         stream.send_round(broadcast(1), lambda: counted)
         await peer.take(1)
-        end = asyncio.ensure_future(stream.finish(b"the end"))
+        end = asyncio.ensure_future(stream.flush_and_end(b"the end"))
         _, last = await peer.take(2)
         await end
 

@@ -60,7 +60,7 @@ class Run:
             self.records.append(event["record"])
 
     def reply(self, device: int) -> None:
-        opened = self._connections._open
+        opened = self._connections._open_round
         assert opened is not None
         payload = payloads_for(self._prepared, opened.plan)[device]
         self._connections.receive(self._streams[device], reply_to(opened.plan, [payload]))
@@ -130,7 +130,7 @@ def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path
             self._has_ended = asyncio.Event()
 
         async def write(self, device: int, message: bytes) -> None:
-            if device == 0 and (opened := self._connections._open) is not None:
+            if device == 0 and (opened := self._connections._open_round) is not None:
                 self.models.append((opened.plan.model, opened.plan.model.copy()))
             if device == 4:
                 await self._has_ended.wait()

@@ -152,7 +152,7 @@ class DashboardServer:
 
         is_watcher = keys is not None and keys.is_watcher(request.get_extra_info("peercert"))
         refusal = self._access.refusal(request.headers, is_watcher)
-        return _text(403, refusal) if refusal else None
+        return None if refusal is None else _text(403, refusal)
 
     async def _route(self, request: web.BaseRequest, client: "_Connection") -> web.StreamResponse:
         path = request.path

@@ -62,10 +62,10 @@ class Dashboard:
         is_unrestricted = is_public or is_loopback(address)
         token = "" if is_unrestricted else secrets.token_urlsafe(16)
         # The cookie's name includes the port, because all ports of a host share their cookies.
-        self._access = {"token": token, "cookie": f"comlad-{port}"}
-        self._keys = (
-            None if is_unrestricted or keys is None else read_keys(keys, SERVER_IDENTITY).directory
-        )
+        self._access = {"token": token, "cookie_name": f"comlad-{port}"}
+        self._keys: Path | None = None
+        if keys is not None and not is_unrestricted:
+            self._keys = read_keys(keys, SERVER_IDENTITY).directory
 
         if host in _WILDCARDS or (is_unrestricted and not is_localhost_or_ip(host)):
             host = "localhost" if is_unrestricted else socket.gethostname()

@@ -1,4 +1,4 @@
-"""The HTTP server for metrics, which must not use up the descriptors and threads of the run."""
+"""An HTTP server for metrics. It limits connections, to leave file descriptors for the devices."""
 
 import socket
 import threading
@@ -8,6 +8,8 @@ from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 MAX_CONNECTIONS = 32
+# The time that a connection gets to close before the server stops reading from the next one.
+_CLOSE_WAIT_S = 0.1
 
 
 class _Handler(WSGIRequestHandler):
@@ -24,8 +26,8 @@ class _Handler(WSGIRequestHandler):
 class BoundedServer(ThreadingMixIn, WSGIServer):
     """A WSGI server with at most `MAX_CONNECTIONS` connections, each with its own thread.
 
-    At the limit, it stops reading from the oldest connection to make room for a new one. The oldest
-    connection is still answered if its request has arrived, and is closed otherwise.
+    At the limit, it stops reading from connections, oldest first, until a new one fits.
+    Such a connection is still answered if its request has arrived, and is closed otherwise.
     """
 
     daemon_threads = True
@@ -33,7 +35,8 @@ class BoundedServer(ThreadingMixIn, WSGIServer):
 
     def __init__(self, host: str, port: int) -> None:
         addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        self.address_family, _, _, _, address = addresses[0]
+        family, *_, address = addresses[0]
+        self.address_family = family  # the base class creates its socket with this family
         self._connections: list[socket.socket] = []  # oldest first
         self._changed = threading.Condition()
         super().__init__((str(address[0]), port), _Handler)
@@ -53,11 +56,11 @@ class BoundedServer(ThreadingMixIn, WSGIServer):
             self._changed.notify()
 
     def _free_slot(self) -> None:
-        """Block until a connection has closed; the caller holds the lock."""
+        """Stop reading from connections, oldest first, until one closes. Requires the lock."""
         for connection in list(self._connections):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RD)
-            if self._changed.wait_for(self._has_slot, timeout=0.1):
+            if self._changed.wait_for(self._has_slot, timeout=_CLOSE_WAIT_S):
                 return
         self._changed.wait_for(self._has_slot)
 
