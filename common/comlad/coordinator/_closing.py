@@ -14,7 +14,7 @@ training scripts have declined.
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Set
 
 from comlad.coordinator._cohort import Cohort, ReplyStatus
 from comlad.coordinator._exchanges import SILENCE_S, Exchanges
@@ -82,7 +82,8 @@ class RoundWait:
         self._is_paused = True
 
         self._delayed_since: float | None = None  # see `DelayAccount`
-        self._delaying: list[int] = []  # the devices that were awaited at that time
+        # The devices that were awaited since then, and the time at which each wait has ended.
+        self._delaying: dict[int, float] = {}
         self._budget_end = math.inf
 
     @property
@@ -154,6 +155,11 @@ class RoundWait:
         """Stop awaiting devices that have a verdict, have declined or were dismissed."""
         self.awaited.difference_update(devices)
 
+    def replied(self, devices: Iterable[int], now: float) -> None:
+        """Note the end of a reply. It ends no delay if the round still awaits an update."""
+        if self._delaying:
+            self._end_delays(set(devices) - self.awaited, now)
+
     def await_ready_process(self, process: Process, now: float) -> None:
         """Await a process that has become ready during the round."""
         if self._settings.deadline_s is not None:
@@ -162,14 +168,14 @@ class RoundWait:
         if exchange is None:  # it has already replied, so it was not sent the round again
             return
         if not exchange.has_timed_out and not self._stragglers.excuses.is_excused(process, now):
-            self.awaited.update(device for device in process if device in self._cohort.expected)
+            self._await(self._cohort.expected & set(process))
 
     def left(self, process: Process, now: float) -> None:
         """Keep awaiting a process that has disconnected, but only for a short time."""
         was_outage = self._is_outage
         self._disconnected.update(self.awaited.intersection(process))
         if self._is_outage and not was_outage:
-            self.awaited |= self._disconnected & self._cohort.expected
+            self._await(self._disconnected & self._cohort.expected)
         self.wakeup = now
 
     def credit_transfers(self, transfers: Mapping[Process, Transfer], now: float) -> None:
@@ -189,14 +195,21 @@ class RoundWait:
         if self._delayed_since is None:
             return None
         delays_s = {}
-        for device in self._delaying:
-            exchange = self._exchanges.latest(device)
-            ended_at = now
-            if exchange is not None and device not in self._cohort.expected:
-                ended_at = min(exchange.replied_at, now)
-            delays_s[device] = max(ended_at - self._delayed_since, 0.0)
-        self._delaying = []
+        for device, ended_at in sorted(self._delaying.items()):
+            delays_s[device] = max(min(ended_at, now) - self._delayed_since, 0.0)
+        self._delaying = {}
         return self._stragglers.delays.add_delays(delays_s)
+
+    def _await(self, devices: Set[int]) -> None:
+        """Await further devices. If the round is already delayed, they share the blame."""
+        self.awaited.update(devices)
+        if self._delayed_since is not None:
+            self._delaying.update(dict.fromkeys(devices, math.inf))
+
+    def _end_delays(self, devices: Iterable[int], now: float) -> None:
+        for device in devices:
+            if device in self._delaying:
+                self._delaying[device] = min(self._delaying[device], now)
 
     @property
     def _grace_end(self) -> float:
@@ -222,7 +235,7 @@ class RoundWait:
         delays = self._stragglers.delays
         delays.add_others(now - self.opened_at)
         self._delayed_since = now
-        self._delaying = sorted(self.awaited)
+        self._delaying = dict.fromkeys(self.awaited, math.inf)
         self._budget_end = now + delays.budget_s
 
     def _effective_deadline(self, too_few: TooFew | None, now: float) -> float:
@@ -351,6 +364,7 @@ class RoundWait:
         for device in self._disconnected & self.awaited:
             if self._reconnect_deadline(device) <= now:
                 self.awaited.remove(device)
+                self._end_delays([device], now)
 
     def _reconnect_deadlines(self) -> list[float]:
         if self._is_outage:

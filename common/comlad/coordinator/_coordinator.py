@@ -460,6 +460,8 @@ class Coordinator:
                 continue
 
             self._stragglers.grace.replied(exchange.devices, exchange.seconds)
+            if self._round_wait is not None:
+                self._round_wait.replied(exchange.devices, self._now)
             if exchange.round == cohort.round:
                 arrived += exchange.devices
                 continue

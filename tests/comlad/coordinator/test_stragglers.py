@@ -128,6 +128,35 @@ class TestWaitingBudget:
 
         assert driver.now == 40 + budget * 40 + 1
 
+    def test_is_charged_to_a_device_that_joins_at_the_last_moment(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0)
+        for _ in range(20):
+            driver.leave(4)
+            driver.open().wait(1)
+            driver.reply(0, 1, 2)
+            driver.wait(0)
+            driver.join(4)
+            driver.reply(3)
+            driver.proceeds_at()
+            driver.close()
+
+        assert driver.now == 20 + 20 + 1
+        assert driver.actions(events.Delayed)[0].devices == [4]
+
+    def test_is_charged_to_a_device_whose_update_follows_its_empty_reply(self) -> None:
+        driver = Driver(tolerate=1, wait_budget=1.0)
+        for _ in range(20):
+            driver.open().handle(events.Replied([(4,)]))
+            driver.wait(1)
+            driver.reply(0, 1, 2, 3)
+            driver.wait(0)
+            driver.now = driver.coordinator.fixed_end
+            driver.handle(events.Accepted([4]))
+            driver.proceeds_at()
+            driver.close()
+
+        assert driver.now == 20 + 20 + 1
+
     def test_is_saved_up_in_fast_rounds(self) -> None:
         driver = Driver(tolerate=1, wait_budget=1.0)
         for _ in range(10):
@@ -154,6 +183,16 @@ class TestWaitingBudget:
 
 
 class TestDelayReports:
+    def test_do_not_name_a_device_that_has_crashed(self) -> None:
+        driver = Driver(7, tolerate=2).open()
+        driver.reply(0, 1, 2, 3, 4)
+        driver.wait(0)
+        driver.leave(5)
+
+        driver.proceeds_at()
+
+        assert driver.actions(events.Delayed) == [events.Delayed([6], seconds=60, others_s=0)]
+
     def test_name_a_slow_device_whenever_its_delay_has_doubled(self) -> None:
         driver = Driver(tolerate=1)
         for _ in range(9):
