@@ -145,6 +145,16 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
     assert summary["weights"]["overstated"] == [3]
 
 
+def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
+    def lines(**keys: Any) -> str:
+        devices = DEVICES | {"tolerate": 1} | keys
+        return "\n".join(prepared(tmp_path, WEIGHTED, devices=devices).describe())
+
+    assert "capped at 1/3 of a round's weight" in lines(per_round=3)
+    assert "capped" not in lines(per_round=3, samples=SIZES)
+    assert "capped" not in lines()
+
+
 def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path: Path) -> None:
     devices = DEVICES | {"tolerate": 1}
     for rounds, resume in ((3, False), (6, True)):

@@ -71,9 +71,6 @@ class Scenario:
         """True if the honest devices alone suffice for every round, as promise 5 requires."""
         devices = self.devices
         f = devices["tolerate"]
-        is_weighted = self.tables["problem"].get("weights") == "samples"
-        if f and is_weighted and "per_round" in devices:
-            return False  # the cap limits an attacker's share of all devices, not of each draw
         needed = 2 * f + 3 if self.tables["aggregator"]["kind"] == "krum" else 2 * f + 1
         return bool(devices.get("per_round", devices["count"]) - f >= needed)
 

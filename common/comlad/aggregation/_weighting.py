@@ -7,7 +7,7 @@ one device. A *cap* limits the fraction of the total weight W that any device ca
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Integral, Real
 from typing import Any
 
@@ -128,6 +128,18 @@ class Weighting:
             weight = tolerated_count(self.tolerate, self.total)
         faulty_weight = sum(self.weights.get(device, 0) for device in faulty)
         return max(weight - faulty_weight, 0)
+
+    def restricted_to(self, devices: Iterable[Any], tolerate: int | float) -> "Weighting":
+        """Restrict the weights to the devices of one round, of which `tolerate` may be Byzantine.
+
+        The default cap applies again, because a small share of all devices' weight can be the
+        majority of a draw.
+        """
+        weights = {device: self.weights[device] for device in devices if device in self.weights}
+        if self.has_default_cap and tolerate and weights:
+            limit = _weight_limit(weights.values(), _default_cap(int(tolerate), len(weights)))
+            weights = {device: min(weight, limit) for device, weight in weights.items()}
+        return replace(self, weights=weights, tolerate=tolerate)
 
     def weights_of(self, devices: Iterable[Any]) -> Weights:
         """Return an array of the given devices' weights, in the same order, for a `Context`.

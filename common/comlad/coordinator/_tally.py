@@ -276,7 +276,5 @@ class TallyPolicy:
         """Restrict the weights of a synchronous round to the devices that were drawn."""
         if cohort.participants is None or self.devices.max_staleness:
             return weighting
-        known = weighting.weights
-        weights = {device: known[device] for device in cohort.participants if device in known}
         tolerate = min(self.devices.tolerated_per_round, weighting.tolerate)
-        return replace(weighting, weights=weights, tolerate=tolerate)
+        return weighting.restricted_to(cohort.participants, tolerate)

@@ -326,6 +326,12 @@ class TestWeights:
 
         assert shortfall(replied(driver, 4)) is None
 
+    def test_are_capped_in_each_draw_so_that_silence_cannot_skip_the_round(self) -> None:
+        driver = Driver(20, is_weighted=True, tolerate=1, per_round=5, connected=range(5))
+        driver.handle(events.Claimed(dict.fromkeys(range(20), 300) | {4: 10**6}))
+
+        assert f_and_weights(replied(driver, 4)) == (400, [300] * 4)
+
     def test_refer_to_the_participants_of_a_round(self) -> None:
         driver = weighted((10, 10, 10, 10, 25), per_round=3, connected=[0, 1, 2])
 

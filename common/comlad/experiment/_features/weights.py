@@ -15,6 +15,18 @@ class SampleWeights(Feature):
         if hasattr(experiment.attack, "aggregator"):
             yield "[attack] is optimized against the unweighted aggregator, so it may be weak here"
 
+    def describe(self) -> list[str]:
+        devices = self.experiment.devices
+        f = devices.tolerated_per_round
+        has_default_cap = self.experiment.weighting({}).has_default_cap
+        if not has_default_cap or not f or devices.aggregated == devices.count:
+            return []
+        shares = min(3 * f + 1, devices.participants)
+        return [
+            f"weights: each device is capped at 1/{shares} of a round's weight because the counts "
+            "are unverified; to lift the cap, set devices.samples to verified counts"
+        ]
+
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
         weighting = self.experiment.weighting(samples)
         aggregation = self.experiment.aggregator
