@@ -19,7 +19,7 @@ from comlad.coordinator._roster import Ban, MutableRoster, Roster
 from comlad.coordinator._settings import SHORTEST_DEADLINE_S, Devices, draw_participants
 from comlad.coordinator._start import StartPolicy
 from comlad.coordinator._stragglers import Stragglers
-from comlad.coordinator._tally import Tally, TallyPolicy, TooFew
+from comlad.coordinator._tally import CachedWeigh, Tally, TallyPolicy, TooFew
 from comlad.coordinator.events import Action, Event, Process
 from comlad.errors import RoundError
 
@@ -41,6 +41,8 @@ class Coordinator:
         samples: Mapping[int, int] | None = None,
         was_absent: Set[int] | None = None,
     ) -> None:
+        if policy.weigh is not None:
+            policy = replace(policy, weigh=CachedWeigh(policy.weigh))
         self._policy = policy
         self._seed = seed
         self._now = 0.0

@@ -26,6 +26,22 @@ from comlad.method import RoundAggregator
 Weigh = Callable[[Mapping[int, int]], Weighting]
 
 
+class CachedWeigh:
+    """A `Weigh` that repeats its last result for the same mapping, which must not be modified.
+
+    Capping the counts of 10,000 devices takes 60 ms, and a round may be reviewed after each reply.
+    """
+
+    def __init__(self, weigh: Weigh) -> None:
+        self._weigh = weigh
+        self._last: tuple[Mapping[int, int], Weighting] | None = None
+
+    def __call__(self, samples: Mapping[int, int]) -> Weighting:
+        if self._last is None or self._last[0] is not samples:
+            self._last = samples, self._weigh(samples)
+        return self._last[1]
+
+
 class Tally(NamedTuple):
     """The updates that count in a round."""
 

@@ -284,6 +284,16 @@ class TestWeights:
         assert weighting.weights == dict(enumerate(SAMPLES))
         assert f_and_weights(replied(driver, 5)) == (30, [*SAMPLES])
 
+    def test_are_recomputed_only_after_a_new_claim(self) -> None:
+        driver = weighted(SAMPLES[:4])
+        first = driver.coordinator.weighting()
+
+        driver.handle(events.Claimed({0: 1}))
+        assert driver.coordinator.weighting() is first
+
+        driver.handle(events.Claimed({4: 10}))
+        assert driver.coordinator.weighting() is not first
+
     def test_are_ignored_in_an_unweighted_run(self) -> None:
         driver = five()
         driver.handle(events.Claimed(dict(enumerate(SAMPLES))))
