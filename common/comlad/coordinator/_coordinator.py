@@ -299,7 +299,7 @@ class Coordinator:
         return self._policy.can_draw(len(connected) - unusable_count, len(excluded))
 
     def _wait_for_connections(self, advice: str = "") -> list[Action]:
-        """Return a `Waiting` notice if one is due, or `Stop` if all devices are banned."""
+        """Return a `Waiting` notice if one is due, or `Stop` if no device can ever return."""
         if len(self._roster.banned) == self.devices.count:
             error = RoundError("all devices have been banned", code="too-few-replies")
             return [events.Stop(error)]
@@ -312,7 +312,11 @@ class Coordinator:
         if self._next_notice is not None and self._now < self._next_notice:
             return []
         self._next_notice = self._now + interval_s
-        return [events.Waiting(self.absent(), advice)]
+        unavailable = set(self.absent())
+        if self.devices.per_round is not None and not advice and self._roster.suspended:
+            unavailable |= self._roster.suspended
+            advice = "a suspended device must first deliver its state to an audit"
+        return [events.Waiting(sorted(unavailable), advice)]
 
     def _available_devices(self) -> set[int]:
         """The devices that a round may draw. An asynchronous round skips busy processes."""

@@ -345,7 +345,7 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The run cannot start or continue until more of these absent devices connect."""
+    """The run cannot start or continue until more of these devices connect or are reinstated."""
 
     devices: list[int]
     advice: str = ""

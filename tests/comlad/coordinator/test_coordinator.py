@@ -62,6 +62,17 @@ class TestParticipants:
         assert driver.proceeds_at(100) == (1 if opens else math.inf)
         assert driver.times(events.Waiting) == ([] if opens else [1, 61])
 
+    def test_are_named_if_their_suspension_pauses_the_run(self) -> None:
+        driver = Driver(tolerate=1, per_round=4)
+        driver.play([1] * 5)
+        for device in (0, 1, 2):
+            driver.handle(events.Suspended(device))
+
+        assert driver.proceeds_at(10) == math.inf
+        (waiting,) = driver.actions(events.Waiting)
+        assert waiting.devices == [0, 1, 2]
+        assert "suspended" in waiting.advice
+
 
 def without_device_4(**keys: Any) -> Driver:
     """A run whose first round has closed while device 4 was still busy."""
