@@ -45,6 +45,7 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
+        self._recorded_claims = session.coordinator.roster.samples  # as of the last closed round
 
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
         session.hooks = [*session.hooks, *connections.hooks]
@@ -188,7 +189,7 @@ class TrainingRun:
         claims = connections.claims
         await self._worker.before_close()
         connections.count_traffic()
-        opened.samples = dict(claims.samples)
+        opened.samples = self._samples_to_record()
         opened.held_out = dict(claims.held_out)
         opened.reports = claims.take_reports()
 
@@ -198,6 +199,18 @@ class TrainingRun:
         self._worker.closed(closed)
         connections.slow.note_expired_replies(closed)
         return closed
+
+    def _samples_to_record(self) -> dict[int, int]:
+        """Each device's latest claim, except that its first record has the count that it keeps.
+
+        A replay takes a device's weight from that record, so a second claim must not replace it.
+        """
+        samples = dict(self.connections.claims.samples)
+        first_claims = self._session.coordinator.roster.samples
+        for device in samples.keys() & (first_claims.keys() - self._recorded_claims.keys()):
+            samples[device] = first_claims[device]
+        self._recorded_claims = first_claims
+        return samples
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""

@@ -8,6 +8,7 @@ import pytest
 from cluster import PATIENCE_S, read_rounds, wait_until
 from loopback import loopback_server
 from parity import compare_engines, run_simulated
+from stranger import Stranger, join, request
 
 from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
 from comlad.runs import read_participation
@@ -122,6 +123,23 @@ def test_a_device_that_states_more_than_its_certified_number_is_named(
     assert (summary["weights"]["overstated"], server.count("warning")) == ([0], 1)
     truthful = run_simulated(experiment, tmp_path / "truthful")["model_sha256"]
     assert summary["model_sha256"] == replayed(experiment, server.out, 6) == truthful
+
+
+def test_a_count_that_changes_during_its_first_round_is_replayed(tmp_path: Path) -> None:
+    experiment = prepared(tmp_path, WEIGHTED, rounds=1, devices=UNCAPPED | {"quorum": 4})
+
+    with loopback_server(experiment, tmp_path) as server, server.devices([0, 1, 2]):
+        with Stranger(server.address) as stranger:
+            stranger.send(join([3]))
+            stranger.read()
+            stranger.send(request(ready={"samples": [5]}))
+            stranger.read_round()
+        wait_until(lambda: server.count("gone") > 0, "the disconnect")
+        with server.devices([3]):
+            summary = server.finish()
+
+    assert summary["weights"]["by_device"]["3"] == 5
+    assert summary["model_sha256"] == replayed(experiment, server.out, 1)
 
 
 def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
