@@ -303,6 +303,9 @@ class Coordinator:
         if len(self._roster.banned) == self.devices.count:
             error = RoundError("all devices have been banned", code="too-few-replies")
             return [events.Stop(error)]
+        if self._is_waiting_futile():
+            reason = "too few devices are left for [devices] per_round"
+            return [events.Stop(RoundError(reason, code="too-few-replies"))]
 
         interval_s = SILENCE_S
         if self._start_policy is not None:
@@ -317,6 +320,13 @@ class Coordinator:
             unavailable |= self._roster.suspended
             advice = "a suspended device must first deliver its state to an audit"
         return [events.Waiting(sorted(unavailable), advice)]
+
+    def _is_waiting_futile(self) -> bool:
+        """Return True if no device can still connect or be reinstated, because bans are final."""
+        connected = self._exchanges.connected
+        disconnected_bans = sum(device not in connected for device in self._roster.banned)
+        are_all_here = len(connected) + disconnected_bans == self.devices.count
+        return are_all_here and not self._roster.suspended
 
     def _available_devices(self) -> set[int]:
         """The devices that a round may draw. An asynchronous round skips busy processes."""

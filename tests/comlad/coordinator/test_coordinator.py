@@ -62,6 +62,16 @@ class TestParticipants:
         assert driver.proceeds_at(100) == (1 if opens else math.inf)
         assert driver.times(events.Waiting) == ([] if opens else [1, 61])
 
+    def test_stop_the_run_if_bans_have_left_too_few(self) -> None:
+        driver = Driver(tolerate=1, per_round=4, aggregator=TRIM_ONE)
+        driver.play([1] * 5)
+
+        for device in (2, 3, 4):
+            driver.handle(events.Banned(device, "failed an audit", 0))
+        driver.handle(events.Dismissed([3, 4]))
+
+        assert "too few devices are left" in str(driver.error().error)
+
     def test_are_named_if_their_suspension_pauses_the_run(self) -> None:
         driver = Driver(tolerate=1, per_round=4)
         driver.play([1] * 5)
