@@ -260,10 +260,10 @@ def test_flipped_labels_leave_padding_out() -> None:
 
 def test_all_threads_and_objectives_share_a_base_in_bfloat16() -> None:
     run = prepared({"evaluation": {"samples": 2}}, lora=LORA, dtype="bfloat16")
-    values = run.objective._network.values(run.objective.initial(fresh_rng()))
+    values = run.objective._network.unflatten(run.objective.initial(fresh_rng()))
 
-    with run.objective._network.replica(values, training=True) as one:
-        with run.evaluation_objective._network.replica(values, training=True) as two:
+    with run.objective._network.borrow_copy(values, training=True) as one:
+        with run.evaluation_objective._network.borrow_copy(values, training=True) as two:
             pairs = list(zip(one.module.parameters(), two.module.parameters(), strict=True))
 
     assert {(a.requires_grad, a is b, a.element_size()) for a, b in pairs} == {

@@ -120,7 +120,7 @@ class TestGradients:
         x = start(network)
         whole = network.gradients(x, np.arange(N))
 
-        monkeypatch.setattr("comlad.problems._pytorch.objective._MAX_CHUNK", 4)
+        monkeypatch.setattr("comlad.problems._pytorch.objective._MAX_CHUNK_SIZE", 4)
 
         assert objective().gradients(x, np.arange(N)) == pytest.approx(whole, abs=1e-5)
 
@@ -184,10 +184,10 @@ class TestModule:
 
     def test_frozen_weights_keep_their_types_and_are_not_copied(self) -> None:
         network = objective("quantised")._network
-        values = network.values(network.initial(0))
+        values = network.unflatten(network.initial_parameters(0))
 
-        with network.replica(values, training=True) as one:
-            with network.replica(values, training=True) as two:
+        with network.borrow_copy(values, training=True) as one:
+            with network.borrow_copy(values, training=True) as two:
                 assert one.module.codes is two.module.codes
                 assert (two.module.codes.itemsize, two.module.scale.itemsize) == (1, 2)
 

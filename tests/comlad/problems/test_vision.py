@@ -106,7 +106,9 @@ class TestTransformers:
     ) -> None:
         from safetensors.numpy import load_file
 
-        monkeypatch.setattr("comlad.problems._pytorch.objective._MAX_CHUNK", 2)  # must not split
+        monkeypatch.setattr(
+            "comlad.problems._pytorch.objective._MAX_CHUNK_SIZE", 2
+        )  # must not split
 
         assert trained_logits("resnet", **keys) == logits_of_transformers()
 

@@ -1,4 +1,7 @@
-"""The buffers that a module changes in training, such as BatchNorm statistics, as a flat vector."""
+"""A module's mutable buffers as a flat vector.
+
+A buffer is *mutable* if training changes it, as it changes the statistics of BatchNorm.
+"""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -30,56 +33,69 @@ class FlatBuffers:
     Values for integer buffers are rounded when they are written back to a module.
 
     Args:
-        model: The name of the model, for error messages.
-        module: The module, after its trial batches.
-        new: The `snapshot` of the module before any batch.
-        trials: Three snapshots of the module: before a training batch, after that batch, and after
-            a subsequent evaluation batch.
+        model_name: The name of the model, for error messages.
+        module: The module, after its example batches.
+        initial: The `snapshot` of the module before any batch.
+        before_training: The snapshot just before a batch in training mode.
+        after_training: The snapshot just after that batch.
+        after_evaluation: The snapshot after a subsequent batch in evaluation mode.
 
     Attributes:
-        names: The names of the buffers that training changes.
-        initial: The B values of those buffers in a new module, shape (B,).
+        names: The names of the mutable buffers.
+        initial: The B values of the mutable buffers in a new module, shape (B,).
 
     Raises:
         ConfigError: A buffer cannot be shared, or a BatchNorm layer has no running statistics.
     """
 
-    def __init__(self, model: str, module: Any, new: Snapshot, trials: list[Snapshot]) -> None:
-        before, trained, evaluated = trials
+    def __init__(
+        self,
+        model_name: str,
+        module: Any,
+        *,
+        initial: Snapshot,
+        before_training: Snapshot,
+        after_training: Snapshot,
+        after_evaluation: Snapshot,
+    ) -> None:
         persistent = module.state_dict().keys()
-        _check_running_statistics(model, module)
+        _check_running_statistics(model_name, module)
 
-        # A buffer counts as trained even if the write did not change its values. Otherwise hosts
-        # with different data could disagree about which buffers are trained.
+        # A buffer counts as mutable even if the write did not change its values. Otherwise hosts
+        # with different data could disagree about which buffers are mutable.
         self.names = [
-            name for name in trained if name in persistent and _was_written(name, before, trained)
+            name
+            for name in after_training
+            if name in persistent and _was_written(name, before_training, after_training)
         ]
-        initial = {name: _initial(name, new, trained) for name in self.names}
+        initial_values = {
+            name: _initial_values(name, initial, after_training) for name in self.names
+        }
 
-        for name in evaluated:
+        for name in after_evaluation:
             if name in self.names:
-                values = initial[name]
-                keeps_shape = values.shape == trained[name].values.shape
+                values = initial_values[name]
+                keeps_shape = values.shape == after_training[name].values.shape
                 is_valid = keeps_shape and values.isfinite().all()
-                is_shareable = is_valid and _is_equal(name, trained, evaluated)
+                is_shareable = is_valid and _is_equal(name, after_training, after_evaluation)
             else:
-                is_shareable = _is_equal(name, before, evaluated)
+                is_shareable = _is_equal(name, before_training, after_evaluation)
             if not is_shareable:
                 reason = (
                     f"changes its buffer {name} in a way that devices cannot share; a trained "
                     "buffer must be persistent and finite, keep its shape, and change only in "
                     "training mode"
                 )
-                raise setting_error("model", model, reason, "conflict")
-        self.initial = _flatten(list(initial.values()))
+                raise setting_error("model", model_name, reason, code="conflict")
+        self.initial = _flatten(list(initial_values.values()))
 
     def read(self, module: Any) -> Vector:
-        """Copy a module's trained buffers into a new vector, shape (B,)."""
-        return _flatten(self._trained_buffers(module))
+        """Copy a module's mutable buffers into a new vector, shape (B,)."""
+        return _flatten(self._mutable_buffers(module))
 
     def write(self, module: Any, vector: Vector) -> None:
-        """Replace a module's buffers with copies from a vector."""
-        buffers = self._trained_buffers(module)
+        """Replace a module's mutable buffers with copies from a vector of shape (B,)."""
+        buffers = self._mutable_buffers(module)
         if not buffers:
             return
         parts = torch.tensor(vector).split([buffer.numel() for buffer in buffers])
@@ -87,7 +103,7 @@ class FlatBuffers:
             values = part if buffer.is_floating_point() else part.round()
             buffer.data = values.reshape(buffer.shape).to(buffer, copy=True)
 
-    def _trained_buffers(self, module: Any) -> list[Any]:
+    def _mutable_buffers(self, module: Any) -> list[Any]:
         if not self.names:
             return []
         buffers = dict(module.named_buffers())
@@ -113,23 +129,23 @@ def snapshot(module: Any) -> Snapshot:
     return states
 
 
-def _check_running_statistics(model: str, module: Any) -> None:
+def _check_running_statistics(model_name: str, module: Any) -> None:
     for name, layer in module.named_modules():
         if isinstance(layer, _BatchNorm) and layer.running_mean is None:
             reason = (
                 f"has no running statistics in its layer {name!r}, so a prediction would "
                 "depend on the other samples in its batch; remove track_running_stats=False"
             )
-            raise setting_error("model", model, reason, "conflict")
+            raise setting_error("model", model_name, reason, code="conflict")
 
 
-def _initial(name: str, new: Snapshot, trained: Snapshot) -> Any:
+def _initial_values(name: str, initial: Snapshot, after_training: Snapshot) -> Any:
     """A buffer's values in a new module. Lazy layers start with mean 0 and variance 1."""
-    if name in new:
-        return new[name].values
+    if name in initial:
+        return initial[name].values
     if name.endswith("running_var"):
-        return torch.ones_like(trained[name].values)
-    return torch.zeros_like(trained[name].values)
+        return torch.ones_like(after_training[name].values)
+    return torch.zeros_like(after_training[name].values)
 
 
 def _was_written(name: str, before: Snapshot, after: Snapshot) -> bool:

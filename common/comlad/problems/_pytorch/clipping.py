@@ -66,28 +66,34 @@ class SampleClipper:
         loss: Returns the mean loss of a batch's outputs and targets.
         inputs: The inputs of the dummy batch.
         targets: The targets of the dummy batch.
-        limit: An upper bound on `chunk`.
+        max_chunk_size: An upper bound on `chunk_size`, or None.
 
     Attributes:
-        chunk: The number of samples to pass to `clipped_sum` at a time.
+        chunk_size: The number of samples to pass to `clipped_sum` at a time.
     """
 
     def __init__(
-        self, module: Any, loss: Callable[..., Any], inputs: Any, targets: Any, limit: int | None
+        self,
+        module: Any,
+        loss: Callable[..., Any],
+        inputs: Any,
+        targets: Any,
+        max_chunk_size: int | None,
     ) -> None:
         self._loss = loss
         self._has_warned = False
         is_plain = _is_plain_sequence(module, inputs)
-        self._gradients = self._by_layers if is_plain else self._per_sample
+        self._compute_gradients = self._layerwise_gradients if is_plain else self._vmap_gradients
 
-        gradients = self._gradients(module, inputs, targets)
+        gradients = self._compute_gradients(module, inputs, targets)
         numbers_per_sample = sum(gradient.rows.shape[1] for gradient in gradients)
         is_perceptron = is_plain and not any(type(layer) is nn.Conv2d for layer in module)
-        max_chunk = _MAX_PERCEPTRON_CHUNK if is_perceptron else _MAX_CHUNK
-        chunk = max(1, min(max_chunk, _MAX_GRADIENT_VALUES // numbers_per_sample))
-        self.chunk: int = min(chunk, limit) if limit else chunk
+        size_limit = _MAX_PERCEPTRON_CHUNK if is_perceptron else _MAX_CHUNK
+        samples_that_fit = _MAX_GRADIENT_VALUES // numbers_per_sample
+        default_size = max(1, min(size_limit, samples_that_fit))
+        self.chunk_size: int = min(default_size, max_chunk_size) if max_chunk_size else default_size
 
-    def clipped_sum(self, module: Any, inputs: Any, targets: Any, clips: Any) -> Any:
+    def clipped_sum(self, module: Any, inputs: Any, targets: Any, max_norms: Any) -> Any:
         """Clip the gradient of each of b samples, and return the flattened sum, shape (Q,).
 
         If the module raises an exception for a sample, that sample contributes 0 and does not
@@ -97,37 +103,39 @@ class SampleClipper:
             module: A copy of the module that the constructor received.
             inputs: The inputs of the samples, shape (b, …).
             targets: The targets of the samples, shape (b, …).
-            clips: The maximum gradient norm of each sample, shape (b,).
+            max_norms: The maximum gradient norm of each sample, shape (b,).
         """
         rng_state = torch.get_rng_state()
         try:
-            return _clipped_sum(self._gradients(module, inputs, targets), clips)
+            return _clipped_sum(self._compute_gradients(module, inputs, targets), max_norms)
         except Exception as error:
             if not self._has_warned:
                 logger.warning("ignoring samples on which the model fails (%s)", error)
             self._has_warned = True
 
         samples = zip(inputs.split(1), targets.split(1), strict=True)
-        works = torch.tensor([self._works(module, sample, target) for sample, target in samples])
-        if not works.any():
+        succeeds = torch.tensor(
+            [self._succeeds(module, sample, target) for sample, target in samples]
+        )
+        if not succeeds.any():
             return torch.zeros(1)  # broadcasts to any length
 
         # Replace each failing sample with a working one that is clipped to 0. Removing it would
         # move the other samples, and rounding and dropout depend on their positions.
-        first_working = works.int().argmax()
-        chosen = torch.where(works, torch.arange(len(works)), first_working)
+        first_success = succeeds.int().argmax()
+        chosen = torch.where(succeeds, torch.arange(len(succeeds)), first_success)
         torch.set_rng_state(rng_state)
-        gradients = self._gradients(module, inputs[chosen], targets[chosen])
-        return _clipped_sum(gradients, clips * works)
+        gradients = self._compute_gradients(module, inputs[chosen], targets[chosen])
+        return _clipped_sum(gradients, max_norms * succeeds)
 
-    def _works(self, module: Any, inputs: Any, targets: Any) -> bool:
+    def _succeeds(self, module: Any, inputs: Any, targets: Any) -> bool:
         try:
-            self._gradients(module, inputs, targets)
+            self._compute_gradients(module, inputs, targets)
         except Exception:
             return False
         return True
 
-    def _per_sample(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
+    def _vmap_gradients(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
         """Compute the per-sample gradients of any module with `vmap`."""
 
         def loss(parameters: Any, sample: Any, target: Any) -> Any:
@@ -143,7 +151,7 @@ class SampleClipper:
         gradients = per_sample(trained, inputs.clone(), targets)  # a layer may modify its inputs
         return [_Gradients(gradients[name].reshape(len(inputs), -1)) for name in trained]
 
-    def _by_layers(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
+    def _layerwise_gradients(self, module: Any, inputs: Any, targets: Any) -> list[_Gradients]:
         """Compute the per-sample gradients of a plain sequence in one batched pass."""
         trained_layers = []
         layer_inputs = []
@@ -186,8 +194,8 @@ def _layer_gradients(layer: Any, inputs: Any, output_gradients: Any) -> list[_Gr
     return [weight] if layer.bias is None else [weight, bias]
 
 
-def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
-    """Scale each sample's gradient to a norm of at most `clips[j]`, and sum over the samples."""
+def _clipped_sum(gradients: list[_Gradients], max_norms: Any) -> Any:
+    """Clip the gradient of sample j to the norm `max_norms[j]`, and sum over the samples."""
     parameter_norms = []
     for rows, inputs in gradients:
         if inputs is None:
@@ -196,7 +204,7 @@ def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
             parameter_norms.append(_norms(rows) * _norms(inputs))
     norms = torch.linalg.vector_norm(torch.stack(parameter_norms), dim=0)
 
-    factors = (clips / norms).clamp(max=1)
+    factors = (max_norms / norms).clamp(max=1)
     factors = factors.where(norms < _MAX_NORM, 0)
     factors = factors.float()[:, None]
 
@@ -205,14 +213,14 @@ def _clipped_sum(gradients: list[_Gradients], clips: Any) -> Any:
     sums = []
     for rows, inputs in gradients:
         if inputs is None:
-            total = factors.T @ _finite(rows)
+            total = factors.T @ _zero_non_finite(rows)
         else:
-            total = _finite(rows * factors).T @ _finite(inputs)
+            total = _zero_non_finite(rows * factors).T @ _zero_non_finite(inputs)
         sums.append(total.flatten())
     return torch.cat(sums)
 
 
-def _finite(values: Any) -> Any:
+def _zero_non_finite(values: Any) -> Any:
     return torch.nan_to_num(values, nan=0, posinf=0, neginf=0)
 
 
@@ -221,7 +229,7 @@ def _norms(rows: Any) -> Any:
 
 
 def _is_plain_sequence(module: Any, inputs: Any) -> bool:
-    """Return True if the module is an `nn.Sequential` that `_by_layers` supports.
+    """Return True if the module is an `nn.Sequential` that `_layerwise_gradients` supports.
 
     Its layers must be known and unmodified, and each parameter must be trained and used only once.
     """
@@ -232,7 +240,7 @@ def _is_plain_sequence(module: Any, inputs: Any) -> bool:
 
     used_ids = []
     for layer in module:
-        if not _is_known(layer, inputs.ndim):
+        if not _is_supported_layer(layer, inputs.ndim):
             return False
         if type(layer) in _BATCHED_INPUT_NDIM:
             for parameter in (layer.weight, layer.bias):
@@ -249,8 +257,8 @@ def _is_modified(layer: Any) -> bool:
     return any(value for name, value in vars(layer).items() if name.endswith(("_hooks", "forward")))
 
 
-def _is_known(layer: Any, dimensions: int) -> bool:
-    """Return True if `_by_layers` supports the layer on inputs with this many dimensions."""
+def _is_supported_layer(layer: Any, ndim: int) -> bool:
+    """Return True if `_layerwise_gradients` supports the layer on inputs with `ndim` axes."""
     kind = type(layer)
     if kind is nn.Conv2d:
         has_plain_padding = layer.padding_mode == "zeros" and not isinstance(layer.padding, str)
@@ -262,4 +270,4 @@ def _is_known(layer: Any, dimensions: int) -> bool:
         return bool(layer.dim == 1)
     if kind in _SAMPLE_WISE_LAYERS:
         return not getattr(layer, "inplace", False)
-    return _BATCHED_INPUT_NDIM.get(kind) == dimensions
+    return _BATCHED_INPUT_NDIM.get(kind) == ndim

@@ -87,9 +87,9 @@ class ImageObjective(LabelObjective):
 
     def export(self, model: Vector, directory: Path) -> bool:
         """Save the model with merged adapters, its class names and its preprocessing."""
-        with self._evaluating(model) as replica:
+        with self._borrow_for_evaluation(model) as module_copy:
             # An adapter alone would not tell `from_pretrained` the size of the new head.
-            module = without_adapters(deepcopy(replica.module))
+            module = without_adapters(deepcopy(module_copy.module))
         preprocessing: _Preprocessing = module.comlad_preprocessing
         class_names = []
         if self.encoding and self.encoding.classes:
@@ -103,7 +103,7 @@ class ImageObjective(LabelObjective):
                 label_names=class_names,
                 crop_pct=1.0,  # training resized the images without cropping
                 crop_mode="squash",
-                num_classes=self._classes,
+                num_classes=self._class_count,
             )
             for key in ("test_input_size", "test_crop_pct"):
                 timm_config.pop(key, None)
@@ -119,11 +119,11 @@ class ImageObjective(LabelObjective):
             _save_timm(module, class_names, directory)
         return directory.exists()
 
-    def _build(self) -> Any:
+    def _build_module(self) -> Any:
         problem = self._problem
-        module = load_module(problem, "AutoModelForImageClassification", self._classes)
+        module = load_module(problem, "AutoModelForImageClassification", self._class_count)
         if is_reference(problem.model):
-            _fit_head(module, self._classes or 1)
+            _fit_head(module, self._class_count or 1)
         module.comlad_preprocessing = _preprocessing(module, problem.model, self._image_size)
         if problem.lora is None:
             return module

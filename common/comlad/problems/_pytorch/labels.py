@@ -20,8 +20,19 @@ from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
-from comlad.problems._pytorch.network import Forward, Replica, checksum, has_layer, run_seeded
-from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, even_slices, joined
+from comlad.problems._pytorch.network import (
+    ForwardPass,
+    ModuleCopy,
+    has_layer,
+    parameter_checksum,
+    run_seeded,
+)
+from comlad.problems._pytorch.objective import (
+    EXAMPLE_SAMPLES,
+    TorchObjective,
+    concatenate_batches,
+    even_slices,
+)
 from comlad.problems._scores import scores
 from comlad.problems._subsets import Batch, array_error, class_count, class_weights
 
@@ -42,87 +53,91 @@ class LabelObjective(TorchObjective):
         loss: "cross-entropy", "mse", or the reference FILE.py:FUNCTION of a custom loss.
     """
 
-    _MIN_CHUNK = 4  # avoids chunks of a single sample, which some modules reject
+    _MIN_CHUNK_SIZE = 4  # avoids chunks of a single sample, which some modules reject
 
     def __init__(self, data: Data, problem: NeuralNetwork, loss: str) -> None:
         super().__init__(data, problem)
         self._loss_name = loss
-        self._loss = _function("loss", loss, LOSSES)
+        self._loss = _resolve_function("loss", loss, LOSSES)
         self._has_custom_loss = loss not in LOSSES
         # Raw labels reach a custom loss as they are, with any shape and dtype.
-        self._is_raw = self._has_custom_loss and not np.any(data.train.get("classes", 0))
+        self._has_raw_labels = self._has_custom_loss and not np.any(data.train.get("classes", 0))
 
         labels = self.labels
-        if not self._is_raw:
+        if not self._has_raw_labels:
             if labels.ndim != 1:
                 raise array_error("labels", f"must have shape (m,), but has shape {labels.shape}")
             if labels.dtype.kind in "iu":
-                self._classes = class_count(labels, data.train.get("classes"))
+                self._class_count = class_count(labels, data.train.get("classes"))
         if not labels.size:  # a process without data has no labels on which to try the real loss
             self._loss = _sum_of_outputs
 
-        # The user's "own" module comes from a function and is not a pretrained model.
-        self._is_own_module = is_reference(problem.model) and not isinstance(problem, Pretrained)
+        # A custom module comes from a user's function and is not a pretrained model.
+        self._is_custom_module = is_reference(problem.model) and not isinstance(problem, Pretrained)
         self._are_images = self._takes_images()
-        if self._classes:
-            weights = class_weights(data.train, self._classes)
+        if self._class_count:
+            weights = class_weights(data.train, self._class_count)
             if weights is not None:
                 self._loss = partial(weighted_cross_entropy, torch.tensor(weights))
 
-        if "is_empty" in data.train:  # with a privacy ledger, errors must not depend on samples
+        # The array "is_empty" marks private data, for which errors must not depend on the samples.
+        if "is_empty" in data.train:
             example_features, example_labels = self._dummy_batch()
         else:
             example_features = self.features[[0, -1]]
             example_labels = labels[[0, -1]]
-        self._chunk = EXAMPLE_SAMPLES  # until `_start` has measured the module
-        input_shape = tuple(self._inputs(example_features).shape)
-        self._start(example_features, example_labels, input_shape)
+        self._chunk_size = EXAMPLE_SAMPLES  # until `_create_network` has measured the module
+        input_shape = tuple(self._input_tensor(example_features).shape)
+        self._create_network(example_features, example_labels, input_shape)
 
     def clipped_gradients(self, model: Vector, subsets: Indices, clips: Floats) -> Floats:
         clipper = self._clipper
         device = self._network.device
         result = np.zeros((len(subsets), self.dimension))
 
-        def compute(row: int, replica: Replica) -> None:
+        def compute(row: int, module_copy: ModuleCopy) -> None:
             subset = int(subsets[row])
             members = self._starts[subset] + np.arange(self.sizes[subset])
-            for start in range(0, len(members), clipper.chunk):
-                chunk = members[start : start + clipper.chunk]
-                inputs, targets = self._batch(self.features[chunk], self.labels[chunk], device)
+            for start in range(0, len(members), clipper.chunk_size):
+                chunk = members[start : start + clipper.chunk_size]
+                inputs, targets = self._to_tensors(self.features[chunk], self.labels[chunk], device)
                 limits = torch.tensor(clips[chunk])
-                compute_sum = partial(clipper.clipped_sum, replica.module, inputs, targets, limits)
+                compute_sum = partial(
+                    clipper.clipped_sum, module_copy.module, inputs, targets, limits
+                )
                 if self.draws_randomly:
                     # Reseed each chunk, so that a failing sample does not affect later dropout.
-                    seed = (checksum(replica.parameters) + _SEED_STRIDE * subset + start) % 2**64
+                    checksum = parameter_checksum(module_copy.parameters)
+                    seed = (checksum + _SEED_STRIDE * subset + start) % 2**64
                     compute_sum = partial(
                         run_seeded, seed, device, compute_sum, threads=self._inner_threads
                     )
                 result[row] += compute_sum().numpy()
 
-        self._run_all(compute, len(subsets), model)
+        self._run_in_training_mode(compute, len(subsets), model)
         return result
 
     def with_flipped_labels(self) -> Self:
-        if self._is_raw and self.labels.dtype.kind != "f":
+        if self._has_raw_labels and self.labels.dtype.kind != "f":
             message = "label-flip cannot flip integer labels unless [problem] classes is set"
             raise ConfigError(message, code="conflict")
         # Without classes, subtracting from 0 negates the regression targets.
-        highest_class = self._classes - 1 if self._classes else 0
+        highest_class = self._class_count - 1 if self._class_count else 0
         return self._with_labels(highest_class - self.labels)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
 
-        has_scores = self._predicts() and not self._is_raw
+        has_scores = self._outputs_predictions() and not self._has_raw_labels
         if not has_scores and self._problem.metric is None:
-            metrics, _ = self._evaluate_held_out(model, keep=lambda _: None)
+            metrics, _ = self._evaluate_held_out(model, extract=lambda _: None)
             return metrics
 
         metrics, batches = self._evaluate_held_out(
-            model, keep=lambda batch: (batch.outputs, batch.targets)
+            model, extract=lambda batch: (batch.outputs, batch.targets)
         )
-        outputs, targets = joined(batches)
+        outputs, targets = concatenate_batches(batches)
         if has_scores:
             metrics |= scores(self._as_rows(outputs), self.held_out["labels"], self.encoding)
 
@@ -134,26 +149,26 @@ class LabelObjective(TorchObjective):
         return metrics | self._problem.custom_metrics(outputs, targets)
 
     def outputs(self, model: Floats, features: Vector) -> Vector | None:
-        if not self._predicts():
+        if not self._outputs_predictions():
             return None
         unused_labels = np.zeros(len(features))
-        batches = self._batches(lambda batch: batch.outputs, model, features, unused_labels)
-        return self._as_rows(joined(batches))
+        batches = self._map_batches(lambda batch: batch.outputs, model, features, unused_labels)
+        return self._as_rows(concatenate_batches(batches))
 
     def check_batches(self, batch_size: int | None) -> None:
         """Test the module on the smallest batch, and on the samples with extreme values."""
-        trials = self._risky_batches(batch_size)
-        if not trials:
+        risky_batches = self._risky_batches(batch_size)
+        if not risky_batches:
             return
 
-        def forward(members: Indices, _row: int, replica: Replica) -> None:
+        def forward(members: Indices, _row: int, module_copy: ModuleCopy) -> None:
             batch = self.features[members], self.labels[members]
-            self._apply(lambda _: None, replica, batch, key=members)
+            self._run_forward(lambda _: None, module_copy, batch, dropout_key=members)
 
-        model = self._network.initial(seed=0)
-        for description, members in trials.items():
+        model = self._network.initial_parameters(seed=0)
+        for description, members in risky_batches.items():
             with blaming("model", self._problem.model, f"failed on {description}"):
-                self._run_all(partial(forward, members), count=1, model=model)
+                self._run_in_training_mode(partial(forward, members), count=1, model=model)
 
     def _risky_batches(self, batch_size: int | None) -> dict[str, Indices]:
         """Map a description of each batch on which a module may fail to the rows of that batch."""
@@ -186,16 +201,16 @@ class LabelObjective(TorchObjective):
             message = '[privacy] requires device = "cpu": on a GPU, a sample can crash the process'
             raise ConfigError(message, key="device", code="conflict")
 
-        inputs, targets = self._batch(*self._dummy_batch(), network.device)
+        inputs, targets = self._to_tensors(*self._dummy_batch(), network.device)
         can_try_loss = self._has_custom_loss and self.labels.size > 0
         if can_try_loss and _couples_samples(self._loss, network.output_shape, targets):
             reason = "is not a mean of per-sample losses, which [privacy] clips separately"
             raise setting_error("loss", self._loss_name, reason, "conflict")
 
-        values = network.values(network.initial(seed=0))
-        with network.replica(values, training=True) as replica:
+        values = network.unflatten(network.initial_parameters(seed=0))
+        with network.borrow_copy(values, training=True) as module_copy:
             make_clipper = partial(
-                SampleClipper, replica.module, self._loss, inputs, targets, problem.micro_batch
+                SampleClipper, module_copy.module, self._loss, inputs, targets, problem.micro_batch
             )
             reason = "fails under torch.func.vmap, which [privacy] uses"
             with blaming("model", problem.model, reason, "conflict"):
@@ -205,26 +220,28 @@ class LabelObjective(TorchObjective):
         """Return True if samples are passed to the module as (channels, height, width)."""
         if self.features.ndim not in (3, 4):
             return False
-        if self.features.dtype == np.uint8 or not self._is_own_module:
+        if self.features.dtype == np.uint8 or not self._is_custom_module:
             return True
-        model = self._problem.model
-        return has_layer(model, "2d") or has_layer(model, "GroupNorm")
+        reference = self._problem.model
+        return has_layer(reference, "2d") or has_layer(reference, "GroupNorm")
 
     def _dummy_batch(self) -> Batch:
         """The features and labels of two dummy samples."""
         return np.zeros_like(self.features[[0, 0]]), np.zeros_like(self.labels[[0, 0]])
 
-    def _batch(self, features: Vector, labels: Vector, device: Any) -> tuple[Any, Any]:
+    def _to_tensors(self, features: Vector, labels: Vector, device: Any) -> tuple[Any, Any]:
         """Convert samples to the module's inputs and the loss's targets."""
-        if self._is_raw:
+        if self._has_raw_labels:
             dtype = None
-        elif self._classes is None:
+        elif self._class_count is None:
             dtype = torch.float32
         else:
             dtype = torch.int64
-        return self._inputs(features, device), torch.tensor(labels, device=device, dtype=dtype)
+        inputs = self._input_tensor(features, device)
+        targets = torch.tensor(labels, device=device, dtype=dtype)
+        return inputs, targets
 
-    def _inputs(self, features: Vector, device: Any = "cpu") -> Any:
+    def _input_tensor(self, features: Vector, device: Any = "cpu") -> Any:
         """Convert features to a float32 tensor, with images as (batch, channels, height, width)."""
         # Copy the array: it may be unaligned, which can change floating-point rounding.
         inputs = torch.tensor(features, device=device)
@@ -232,45 +249,41 @@ class LabelObjective(TorchObjective):
         if not self._are_images:
             return inputs
 
-        # The last axis is the channel axis if the two before it are too long to be channels.
-        is_channels_last = inputs.ndim == 4 and inputs.shape[3] <= _MAX_CHANNELS < min(
-            inputs.shape[1:3]
-        )
-        if is_channels_last:
+        if inputs.ndim == 4 and _is_channels_last(inputs.shape):
             return inputs.permute(0, 3, 1, 2).clone(memory_format=torch.contiguous_format)
         return inputs.unsqueeze(1) if inputs.ndim == 3 else inputs
 
-    def _predicts(self) -> bool:
+    def _outputs_predictions(self) -> bool:
         """Return True if the module outputs a logit for each class, or one number per sample."""
         shape = self._network.output_shape
-        if self._classes:
-            return len(shape) == 2 and shape[1] >= self._classes
+        if self._class_count:
+            return len(shape) == 2 and shape[1] >= self._class_count
         return math.prod(shape) == EXAMPLE_SAMPLES
 
     def _as_rows(self, outputs: Any) -> Vector:
         """Convert outputs to a float32 array of shape (m, K), dropping any surplus logits."""
         rows = outputs.reshape(len(outputs), -1)
-        return np.asarray(rows[:, : self._classes].float().cpu().numpy())
+        return np.asarray(rows[:, : self._class_count].float().cpu().numpy())
 
-    def _build(self) -> Any:
+    def _build_module(self) -> Any:
         name = self._problem.model
-        build = _function("model", name, MODULES)
+        build = _resolve_function("model", name, MODULES)
         if name in MODULES:
-            return build(self._input_shape(), self._classes or 1)
+            return build(self._input_shape(), self._class_count or 1)
         return build()
 
     def _input_shape(self) -> Any:
         """The shape of one sample as the module receives it."""
-        return self._inputs(self.features[:1]).shape[1:]
+        return self._input_tensor(self.features[:1]).shape[1:]
 
-    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
-        inputs, targets = self._batch(features, labels, device)
-        is_too_large = self._has_custom_loss and len(inputs) > self._chunk
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> ForwardPass:
+        inputs, targets = self._to_tensors(features, labels, device)
+        is_too_large = self._has_custom_loss and len(inputs) > self._chunk_size
         if is_too_large and not self._needs_whole_batches(module.training):
             outputs = self._checkpointed_logits(module, inputs)
         else:
             outputs = self._logits(module, inputs)
-        return Forward(outputs, targets, loss=partial(self._loss, outputs, targets))
+        return ForwardPass(outputs, targets, loss=partial(self._loss, outputs, targets))
 
     def _checkpointed_logits(self, module: Any, inputs: Any) -> Any:
         """Run a batch in chunks, and keep only their outputs to save memory.
@@ -281,12 +294,12 @@ class LabelObjective(TorchObjective):
         def run(chunk: Any) -> Any:
             return self._logits(module, chunk.clone())  # a layer may modify its inputs
 
-        is_random = self._network.draws[module.training]
+        is_random = self._network.is_random_in_mode[module.training]
         outputs = [
             checkpoint(run, inputs[part], use_reentrant=False, preserve_rng_state=is_random)
-            for part in even_slices(len(inputs), self._chunk)
+            for part in even_slices(len(inputs), self._chunk_size)
         ]
-        return joined(outputs)
+        return concatenate_batches(outputs)
 
     def _logits(self, module: Any, inputs: Any, **options: Any) -> Any:
         """Call the module in its own precision; half-precision outputs become float32."""
@@ -304,26 +317,26 @@ class LabelObjective(TorchObjective):
         is_half = torch.is_tensor(outputs) and outputs.element_size() == 2
         return outputs.float() if is_half else outputs
 
-    def _check(self, module: Any, example: Forward) -> None:
+    def _check_module(self, module: Any, example: ForwardPass) -> None:
         outputs, targets, _ = example
         shape = tuple(getattr(outputs, "shape", ()))
-        classes = self._classes if self._loss_name == "cross-entropy" else None
+        classes = self._class_count if self._loss_name == "cross-entropy" else None
         if classes is not None and (len(shape) != 2 or shape[1] < classes):
             actual = f"shape {shape}" if shape else f"a {type(outputs).__name__}"
             reason = f"returned {actual} for two samples; expected logits of shape (2, {classes})"
             raise setting_error("model", self._problem.model, reason, "mismatch")
 
         labels = f"{targets.dtype} labels of shape {tuple(targets.shape)}"
-        hint = "; if these are classes, set classes" if self._is_raw else ""
+        hint = "; if these are classes, set classes" if self._has_raw_labels else ""
         reason = f"failed on outputs of shape {shape} and {labels}{hint}"
         with blaming("loss", self._loss_name, reason):
             loss = self._loss(outputs, targets)
-            valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
-            if valid and not isinstance(self._problem, Pretrained):
-                module.train()  # a checkpoint must recompute in the example's mode
+            is_valid = torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad
+            if is_valid and not isinstance(self._problem, Pretrained):
+                module.train()  # activation checkpointing must recompute in training mode
                 loss.backward()  # fails for some labels that the loss accepts
                 module.eval()
-        if not valid:
+        if not is_valid:
             reason = f"returned {loss}; expected a scalar tensor that depends on the outputs"
             raise setting_error("loss", self._loss_name, reason, "wrong-type")
 
@@ -337,7 +350,7 @@ class LabelObjective(TorchObjective):
             ConfigError: The module mixes samples in evaluation mode.
         """
         shape = self._input_shape()
-        if self._is_own_module:
+        if self._is_custom_module:
             mixes_in_training = _mixes_samples(module.train(), self._logits, shape)
             # If the test is inconclusive, assume that the module mixes samples.
             self._trains_on_whole_batches = mixes_in_training is None or mixes_in_training
@@ -349,7 +362,13 @@ class LabelObjective(TorchObjective):
                 "the order of the data; use batch statistics only in training mode"
             )
             raise setting_error("model", self._problem.model, reason, "conflict")
-        self._evaluates_whole_batches = mixes_in_evaluation is None and self._is_own_module
+        self._evaluates_whole_batches = mixes_in_evaluation is None and self._is_custom_module
+
+
+def _is_channels_last(shape: Sequence[int]) -> bool:
+    """Guess whether a batch of images has the shape (batch, height, width, channels)."""
+    _, height, width, channels = shape
+    return channels <= _MAX_CHANNELS and min(height, width) > _MAX_CHANNELS
 
 
 def _sum_of_outputs(outputs: Any, _targets: Any) -> Any:
@@ -361,7 +380,9 @@ def _has_embedding(module: Any) -> bool:
     return any(isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules())
 
 
-def _function(key: str, name: str, builtin: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:
+def _resolve_function(
+    key: str, name: str, builtin: Mapping[str, Callable[..., Any]]
+) -> Callable[..., Any]:
     """Look up a built-in function by name, or load FILE.py:FUNCTION."""
     if name in builtin:
         return builtin[name]

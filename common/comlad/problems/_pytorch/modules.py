@@ -19,8 +19,17 @@ def mlp(shape: Sequence[int], outputs: int) -> Any:
 def cnn(shape: Sequence[int], outputs: int) -> Any:
     """Two 5×5 convolutions with pooling, followed by two linear layers.
 
-    This is ByzFL's cnn_mnist, with 431,080 parameters for ten classes of 28×28 images. Images
-    smaller than 16 pixels are padded, and flat samples are reshaped to square images.
+    This is the cnn_mnist of ByzFL (https://github.com/LPD-EPFL/byzfl). It has 431,080 parameters
+    for ten classes of 28×28 grayscale images. If a side of the images is shorter than 16 pixels,
+    both convolutions use padding.
+
+    Args:
+        shape: The shape of a sample, (channels, height, width). A flat sample whose length is a
+            square number is reshaped to a square grayscale image.
+        outputs: The number of outputs per sample.
+
+    Raises:
+        ConfigError: The samples are not images of at least 4×4 pixels.
     """
     layers = []
     if len(shape) == 1 and isqrt(shape[0]) ** 2 == shape[0]:
@@ -29,7 +38,8 @@ def cnn(shape: Sequence[int], outputs: int) -> Any:
         layers.append(nn.Unflatten(1, shape))
     if len(shape) != 3 or min(shape[1:]) < 4:
         problem = f"requires images of at least 4×4 pixels, but samples have shape {tuple(shape)}"
-        raise setting_error("model", "cnn", f'{problem}; use "mlp" for tabular data', "mismatch")
+        problem += '; use "mlp" for tabular data'
+        raise setting_error(key="model", value="cnn", problem=problem, code="mismatch")
 
     channels, height, width = shape
     padding = 0 if min(height, width) >= 16 else 2
@@ -57,11 +67,19 @@ def mse(outputs: Any, targets: Any) -> Any:
 
 
 def weighted_cross_entropy(weights: Any, outputs: Any, targets: Any) -> Any:
-    """The mean cross-entropy, in which each sample's loss is multiplied by its class's weight."""
+    """The mean cross-entropy, in which each sample's loss is multiplied by its class's weight.
+
+    Args:
+        weights: The weight of each class, shape (classes,).
+        outputs: The logits, shape (b, classes).
+        targets: The class indices, shape (b,).
+    """
     # PyTorch's `weight=` option divides by the sum of the batch's weights, so the weights would
     # have no effect in a batch that contains only one class.
     losses = F.cross_entropy(outputs, targets, reduction="none")
-    return (losses * weights.to(losses)[targets]).mean()
+    class_weights = weights.to(device=losses.device, dtype=losses.dtype)
+    sample_weights = class_weights[targets]
+    return (losses * sample_weights).mean()
 
 
 # Each function in `MODULES` takes the shape of a sample and the number of outputs.

@@ -23,7 +23,6 @@ from comlad.process.threads import fork_safe_pool, use_torch_threads
 from comlad.tensors import views
 
 logger = logging.getLogger(__name__)
-_warn_once = lru_cache(16)(logger.warning)  # a run builds its module several times
 
 T = TypeVar("T")
 Tensors = Sequence[Any]
@@ -36,16 +35,39 @@ _FLOAT32_BYTES = 4
 _random_draws_pool = fork_safe_pool(1, "torch-draws")
 
 
-class Forward(NamedTuple):
-    """The result of a forward pass over one batch."""
+class ForwardPass(NamedTuple):
+    """The result of a forward pass over a batch of b samples.
+
+    Attributes:
+        outputs: The module's outputs, usually logits of shape (b, classes) or (b, tokens, classes).
+            With a custom loss, they may be nested tuples or dictionaries of tensors.
+        targets: The labels, as a tensor of shape (b, …).
+        loss: Computes the mean loss of the batch, as a scalar tensor.
+    """
 
     outputs: Any
     targets: Any
-    loss: Callable[[], Any]  # computes the mean loss
+    loss: Callable[[], Any]
+
+
+class _NewModule(NamedTuple):
+    """A module whose lazy layers are initialized, and its buffers before any forward pass."""
+
+    module: Any
+    initial_buffers: Snapshot
+
+
+class _Inspection(NamedTuple):
+    """A tested module in evaluation mode, and the `FlatModule` attributes that the tests found."""
+
+    module: Any
+    buffers: FlatBuffers
+    output_shape: tuple[int, ...]
+    check_result: Any
 
 
 @dataclass(slots=True)
-class Replica:
+class ModuleCopy:
     """A copy of a module and its trainable parameters, used by one thread at a time."""
 
     module: Any
@@ -54,51 +76,66 @@ class Replica:
 
 
 class FlatModule:
-    """A pool of replicas of a module, whose trainable parameters come from a flat vector.
+    """A pool of copies of a module, whose trainable parameters come from a flat vector.
 
     Frozen parameters and buffers are initialized from seed 0, so they are equal in all processes.
-    They keep their dtypes and are shared by all replicas, except for buffers that training changes.
+    All copies share the frozen parameters and the constant buffers. Each copy has its own mutable
+    buffers, such as BatchNorm statistics.
+
+    A module is converted to float32 if it has a float64 tensor or a trainable float16 parameter.
+    Otherwise its tensors keep their dtypes.
 
     The constructor builds and tests one module, and raises ConfigError if it cannot be trained.
 
     Args:
         problem: The settings of the network.
         build: Returns a new module.
-        trial: Runs an example batch through a module on the CPU, which initializes lazy layers.
-        check: Validates the module, in evaluation mode, and a forward pass with gradients.
+        run_example: Runs an example batch through a module on the CPU. The first call initializes
+            the module's lazy layers.
+        check: Raises ConfigError if a module is unusable. It receives the module in evaluation
+            mode, and a forward pass of the example batch that was run with gradients.
 
     Attributes:
-        buffers: The buffers that training changes.
-        lengths: The number of values in each trainable parameter.
+        device: The `torch.device` on which the copies run.
+        buffers: Reads and writes the mutable buffers.
+        lengths: The number of elements in each trainable tensor.
+        dimension: Q, the sum of `lengths`.
+        has_half_precision: True if any parameter has a dtype that is narrower than float32.
         output_shape: The shape of the outputs for the example batch.
-        traits: The result of `check`.
-        dimension: Q, the number of trainable parameters.
-        draws: Maps True (training mode) and False (evaluation mode) to whether the module draws
-            random numbers in that mode, as dropout does.
-        activations: The total number of values that the layers output for the example batch.
-        recomputes: True if the backward pass runs layers again, as in gradient checkpointing.
+        check_result: The return value of `check`, which may describe the module.
+        is_random_in_mode: Whether the module draws random numbers, as dropout does. The key is the
+            module's `training` flag.
+        activation_count: The total number of values that the layers output for the example batch.
+        recomputes_layers: True if the backward pass runs layers again, as in activation
+            checkpointing.
     """
 
     def __init__(
         self,
         problem: NeuralNetwork,
         build: Callable[[], Any],
-        trial: Callable[[Any], Forward],
-        check: Callable[[Any, Forward], Any],
+        run_example: Callable[[Any], ForwardPass],
+        check: Callable[[Any, ForwardPass], Any],
     ) -> None:
         self._problem = problem
         self._name = problem.model
-        self._build = build
-        self._trial = trial
+        self._build_module = build
+        self._run_example = run_example
         self.device = _device(problem.device)
-        self.draws: dict[bool, bool] = {}
-        self.activations = 0
-        self.recomputes = False
 
-        # A checkpoint gives this warning even in evaluation, where it is harmless. For training,
-        # `_connect_gradients` checks which parameters get a gradient.
+        # `_inspect` updates these three attributes while it runs the example batch.
+        self.is_random_in_mode: dict[bool, bool] = {}
+        self.activation_count = 0
+        self.recomputes_layers = False
+
+        # Activation checkpointing gives this warning even in evaluation, where it is harmless. For
+        # training, `_enable_gradient_flow` checks which parameters get a gradient.
         warnings.filterwarnings("ignore", "None of the inputs have requires_grad")
-        module = run_seeded(0, self.device, partial(self._inspect, check))
+        inspection = run_seeded(0, self.device, partial(self._inspect, check))
+        module = inspection.module
+        self.buffers = inspection.buffers
+        self.output_shape = inspection.output_shape
+        self.check_result = inspection.check_result
         self.has_half_precision = any(
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
@@ -114,54 +151,60 @@ class FlatModule:
         self.lengths = [parameter.numel() for parameter in parameters]
         self.dimension: int = sum(self.lengths)
 
-        # The template and idle replicas have empty trainable parameters, to save memory.
+        # The template and idle copies have empty trainable parameters, to save memory.
         self._empty_values = [parameter.new_empty(0) for parameter in parameters]
         _set_values(parameters, self._empty_values)
         self._template = module
-        self._idle: list[Replica] = []
+        self._idle: list[ModuleCopy] = []
 
-    def initial(self, seed: int) -> Vector:
-        """The flat parameters of a new module that is initialized from this seed."""
-        # The first result of `_initialize` is the module.
-        parameters = _trainable(run_seeded(seed, self.device, self._initialize)[0])
+    def initial_parameters(self, seed: int) -> Vector:
+        """Initialize a module from a seed, and return its trainable parameters as float32 (Q,)."""
+        module = run_seeded(seed, self.device, self._initialize).module
+        parameters = _trainable(module)
         return np.concatenate([tensor.detach().float().numpy().ravel() for tensor in parameters])
 
-    def values(self, model: Vector) -> Tensors:
-        """Copy the flat vector into tensors with the module's shapes and dtypes."""
+    def unflatten(self, vector: Vector) -> Tensors:
+        """Copy a vector of shape (Q,) into one new tensor for each trainable parameter."""
         values = []
-        parts = (part for _, part in views(self._shapes, model))
-        for part, empty in zip(parts, self._empty_values, strict=True):
+        parts = (part for _, part in views(self._shapes, vector))
+        for part, placeholder in zip(parts, self._empty_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
             value = _empty_aligned(part.shape)
             with np.errstate(over="ignore"):  # if the model diverges
                 value.numpy()[...] = part
-            values.append(value.to(empty))
+            values.append(value.to(device=placeholder.device, dtype=placeholder.dtype))
         return values
 
     @contextmanager
-    def replica(
+    def borrow_copy(
         self, values: Tensors, *, training: bool, buffers: Vector | None = None
-    ) -> Iterator[Replica]:
-        """Borrow a replica with these parameters and buffers (default: the initial buffers)."""
+    ) -> Iterator[ModuleCopy]:
+        """Borrow a copy of the module for the duration of the block.
+
+        Args:
+            values: The trainable parameters, from `unflatten`. The copy uses their memory.
+            training: True for training mode, and False for evaluation mode.
+            buffers: The flat mutable buffers, shape (B,) (default: those of a new module).
+        """
         try:
-            replica = self._idle.pop()
+            module_copy = self._idle.pop()
         except IndexError:
-            replica = self._new_replica()
-        if replica.training != training:
-            self._set_mode(replica.module, training=training)
-            replica.training = training
-        _set_values(replica.parameters, values)
+            module_copy = self._new_copy()
+        if module_copy.training != training:
+            self._set_mode(module_copy.module, training=training)
+            module_copy.training = training
+        _set_values(module_copy.parameters, values)
         if buffers is None:
             buffers = self.buffers.initial
-        self.buffers.write(replica.module, buffers)
+        self.buffers.write(module_copy.module, buffers)
 
         try:
-            yield replica
+            yield module_copy
         finally:
-            _set_values(replica.parameters, self._empty_values)
-            self._idle.append(replica)
+            _set_values(module_copy.parameters, self._empty_values)
+            self._idle.append(module_copy)
 
-    def _new_replica(self) -> Replica:
+    def _new_copy(self) -> ModuleCopy:
         """Copy the template, but share the tensors that never change."""
         tensors = list(self._template.parameters())
         for name, buffer in self._template.named_buffers():
@@ -171,18 +214,21 @@ class FlatModule:
         # deepcopy treats the objects in its memo as copied already.
         memo = {id(tensor): tensor for tensor in tensors if not tensor.requires_grad}
         module = deepcopy(self._template, memo)
-        return Replica(module, _trainable(module))
+        return ModuleCopy(module, _trainable(module))
 
-    def _initialize(self) -> tuple[Any, Snapshot, Forward]:
+    def _initialize(self) -> _NewModule:
         """Build a module on the CPU, record its buffers, and run its first forward pass."""
-        module = new_module(self._name, self._build).cpu()
+        module = new_module(self._name, self._build_module).cpu()
         dtypes = {tensor.dtype for tensor in (*module.parameters(), *module.buffers())}
         trained_dtypes = {parameter.dtype for parameter in _trainable(module)}
         # Small gradients become 0 in float16.
         if torch.float64 in dtypes or torch.float16 in trained_dtypes:
             module.float()
         self._set_mode(module, training=True)
-        return module, snapshot(module), self._trial(module)
+
+        initial_buffers = snapshot(module)  # before the forward pass changes them
+        self._run_example(module)  # initializes lazy layers
+        return _NewModule(module, initial_buffers)
 
     def _set_mode(self, module: Any, *, training: bool) -> None:
         if not isinstance(self._problem, Pretrained):
@@ -195,49 +241,57 @@ class FlatModule:
             if getattr(layer, "track_running_stats", False):
                 layer.training = training and self._problem.trains_batch_norm
 
-    def _inspect(self, check: Callable[[Any, Forward], Any]) -> Any:
-        """Build and test a module, record its properties, and return it in evaluation mode."""
-        module, new_buffers, _ = self._initialize()
-        self._connect_gradients(module)
-        example = self._trial(module)
+    def _inspect(self, check: Callable[[Any, ForwardPass], Any]) -> _Inspection:
+        """Build a module, and test it on the example batch."""
+        module, initial_buffers = self._initialize()
+        unreached = self._enable_gradient_flow(module)
+        # `check` needs a forward pass that includes any hooks that were just added.
+        example = self._run_example(module)
 
-        before = snapshot(module)
+        before_training = snapshot(module)
         with self._counting_activations(module):
-            trained = self._try_mode(module, training=True)
-        evaluated = self._try_mode(module, training=False)
-        self.buffers = FlatBuffers(self._name, module, new_buffers, [before, trained, evaluated])
+            after_training = self._run_in_mode(module, training=True)
+        after_evaluation = self._run_in_mode(module, training=False)
+        buffers = FlatBuffers(
+            self._name,
+            module,
+            initial=initial_buffers,
+            before_training=before_training,
+            after_training=after_training,
+            after_evaluation=after_evaluation,
+        )
 
         if not _trainable(module):
-            raise setting_error("model", self._name, "has no trainable parameters", "missing")
-        self.traits = check(module, example)
+            raise setting_error("model", self._name, "has no trainable parameters", code="missing")
+        check_result = check(module, example)
         module.zero_grad()
-        self.output_shape = tuple(getattr(example.outputs, "shape", ()))
-        if self._untrained:
+        output_shape = tuple(getattr(example.outputs, "shape", ()))
+        if unreached:
             problem = "these trainable parameters got no gradient from a trial batch"
             fix = "use them in the loss, or freeze them"
-            _warn_once(f"{self._name}: {problem}: {join_names(self._untrained)}; {fix}")
-        return module.to(self.device)
+            _warn_once(f"{self._name}: {problem}: {join_names(unreached)}; {fix}")
+        return _Inspection(module.to(self.device), buffers, output_shape, check_result)
 
-    def _try_mode(self, module: Any, *, training: bool) -> Snapshot:
-        """Run the example batch in one mode, set `draws`, and return the resulting buffers."""
+    def _run_in_mode(self, module: Any, *, training: bool) -> Snapshot:
+        """Run the example batch, update `is_random_in_mode`, and return the resulting buffers."""
         # Run without gradients. A module may cache tensors from these last passes, and deepcopy
         # fails on a cached tensor that is part of a gradient graph.
         with torch.no_grad():
             rng_state = torch.get_rng_state()
             self._set_mode(module, training=training)
-            compute_loss = self._trial(module).loss
+            compute_loss = self._run_example(module).loss
             with suppress(Exception):  # `check` reports errors
                 compute_loss()
-            self.draws[training] = not torch.equal(rng_state, torch.get_rng_state())
+            self.is_random_in_mode[training] = not torch.equal(rng_state, torch.get_rng_state())
             return snapshot(module)
 
     @contextmanager
     def _counting_activations(self, module: Any) -> Iterator[None]:
-        """Add the output sizes of the module's innermost layers to `activations`."""
+        """Add the output sizes of the module's innermost layers to `activation_count`."""
 
         def count(_layer: Any, _inputs: Any, outputs: Any) -> None:
             if torch.is_tensor(outputs):
-                self.activations += outputs.numel()
+                self.activation_count += outputs.numel()
 
         with ExitStack() as hooks:
             for layer in _hookable_layers(module):
@@ -245,38 +299,42 @@ class FlatModule:
                     hooks.enter_context(layer.register_forward_hook(count))
             yield
 
-    def _connect_gradients(self, module: Any) -> None:
-        """Find the trainable parameters that get no gradient, after trying to connect them.
+    def _enable_gradient_flow(self, module: Any) -> list[str]:
+        """Add hooks to the module if they let the backward pass reach more parameters.
 
-        A reentrant checkpoint trains its layers only if one of its inputs requires a gradient.
-        Hooks therefore make the module's inputs and embeddings require one. They stay in place only
-        if more parameters get a gradient with them.
+        Reentrant activation checkpointing gives its layers no gradient unless one of their inputs
+        requires a gradient. The hooks therefore make the module's inputs and the outputs of its
+        embeddings require gradients.
+
+        Returns:
+            The names of the trainable parameters that still get no gradient.
         """
-        self._untrained = self._without_gradient(module)
-        if not self._untrained or isinstance(module, torch.jit.ScriptModule):
-            return
+        unreached = self._unreached_parameters(module)
+        if not unreached or isinstance(module, torch.jit.ScriptModule):
+            return unreached
 
         embeddings = [layer for layer in module.modules() if isinstance(layer, _EMBEDDINGS)]
         hooks = [layer.register_forward_hook(_track_output) for layer in embeddings]
         hooks.append(module.register_forward_pre_hook(_track_inputs))
-        still_untrained = self._without_gradient(module)
-        if len(still_untrained) < len(self._untrained):
-            self._untrained = still_untrained
-        else:
-            for hook in hooks:
-                hook.remove()
+        unreached_with_hooks = self._unreached_parameters(module)
+        if len(unreached_with_hooks) < len(unreached):
+            return unreached_with_hooks
 
-    def _without_gradient(self, module: Any) -> list[str]:
+        for hook in hooks:
+            hook.remove()
+        return unreached
+
+    def _unreached_parameters(self, module: Any) -> list[str]:
         """Run a backward pass, and name the trainable parameters that it does not reach.
 
-        Also sets `recomputes` if the backward pass calls a layer.
+        Also sets `recomputes_layers` if the backward pass calls a layer.
         """
 
         def record_call(_layer: Any, _inputs: Any) -> None:
-            self.recomputes = True
+            self.recomputes_layers = True
 
         with suppress(Exception), ExitStack() as hooks:  # `check` reports errors
-            loss = self._trial(module).loss()
+            loss = self._run_example(module).loss()
             for layer in _hookable_layers(module):
                 hooks.enter_context(layer.register_forward_pre_hook(record_call))
             loss.backward()
@@ -288,6 +346,12 @@ class FlatModule:
         ]
         module.zero_grad()
         return names
+
+
+@lru_cache(16)
+def _warn_once(message: str) -> None:
+    """Log a warning. The cache skips repeats, which occur because a run builds several modules."""
+    logger.warning(message)
 
 
 def _hookable_layers(module: Any) -> list[Any]:
@@ -305,29 +369,33 @@ def _track_output(_layer: Any, _inputs: Any, output: Any) -> Any:
 def _with_gradient_tracking(value: Any) -> Any:
     """Return an equal tensor that requires a gradient; values other than floats are unchanged."""
     is_float = torch.is_tensor(value) and value.is_floating_point()
-    return value + value.new_zeros((), requires_grad=True) if is_float else value
+    if not is_float:
+        return value
+    # `requires_grad_()` would modify the caller's tensor, and forbid in-place operations on it.
+    return value + value.new_zeros((), requires_grad=True)
 
 
-def _warnings(module: Any, trained: FlatBuffers) -> Iterator[str]:
+def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[str]:
     is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}
     if is_old_cpu and torch.bfloat16 in cpu_dtypes:
         yield 'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"'
 
     variances = [buffer for name, buffer in module.named_buffers() if name.endswith("running_var")]
-    are_frozen = bool(variances) and not trained.names
+    are_frozen = bool(variances) and not mutable_buffers.names
     if are_frozen and all((variance == 1).all() for variance in variances):
         yield "BatchNorm statistics are untrained and frozen; use a pretrained model or train them"
 
 
-def has_layer(name: str, kind: str) -> bool:
-    """Return True if a custom module has a layer whose PyTorch class name contains `kind`.
+def has_layer(reference: str, substring: str) -> bool:
+    """Return True if a custom module has a layer whose PyTorch class name contains a substring.
 
-    `name` is the reference FILE.py:FUNCTION that builds the module, and `kind` is a text such as
-    "Embedding" or "2d".
+    Args:
+        reference: The FILE.py:FUNCTION that builds the module.
+        substring: A part of a class name, such as "Embedding" or "2d".
     """
-    class_names = _layer_classes(name, loaded_function(name))
-    return any(kind in class_name for class_name in class_names)
+    class_names = _layer_classes(reference, loaded_function(reference))
+    return any(substring in class_name for class_name in class_names)
 
 
 @lru_cache(16)
@@ -349,7 +417,7 @@ def new_module(name: str, build: Callable[[], Any]) -> Any:
         raise
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRA_MODULES:
-            raise  # `importing_extra` names the package to install
+            raise  # `_neural_network.importing_extra` catches it, and names the package to install
         reason = f"raised {type(error).__name__}: {error}"
         raise setting_error("model", name, reason, "failed") from error
     if not isinstance(module, torch.nn.Module):
@@ -394,13 +462,17 @@ def _empty_aligned(shape: tuple[int, ...]) -> Any:
     """Like `torch.empty`, but allocated by numpy, whose huge pages cause fewer page faults."""
     length = math.prod(shape)
     memory = np.empty(length + _ALIGNMENT // _FLOAT32_BYTES, np.float32)
-    bytes_to_boundary = -memory.ctypes.data % _ALIGNMENT
+    address = memory.ctypes.data
+    bytes_to_boundary = (_ALIGNMENT - address % _ALIGNMENT) % _ALIGNMENT
     start = bytes_to_boundary // _FLOAT32_BYTES
     return torch.from_numpy(memory[start : start + length].reshape(shape))
 
 
-def checksum(parameters: Tensors) -> int:
-    """A cheap, non-cryptographic hash of the parameters."""
+def parameter_checksum(parameters: Tensors) -> int:
+    """Sum the float32 bit patterns of the parameters, to derive a dropout seed from a model.
+
+    The sum ignores the order of the values, so it is not suitable as an integrity check.
+    """
     total = 0
     for parameter in parameters:
         total += int(parameter.detach().float().view(torch.int32).sum())

@@ -29,7 +29,13 @@ from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import save_full_model
-from comlad.problems._pytorch.network import FlatModule, Forward, Replica, checksum, run_seeded
+from comlad.problems._pytorch.network import (
+    FlatModule,
+    ForwardPass,
+    ModuleCopy,
+    parameter_checksum,
+    run_seeded,
+)
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import Batch, SampleObjective
 from comlad.process.threads import available_cores, fork_safe_pool, use_torch_threads
@@ -43,7 +49,7 @@ logger = logging.getLogger("comlad.evaluation")
 # A module is tested on a batch of this size. It could mistake a single sample for unbatched input.
 EXAMPLE_SAMPLES = 2
 # By default, a chunk has at most this many samples.
-_MAX_CHUNK = 128
+_MAX_CHUNK_SIZE = 128
 # By default, a chunk produces at most this many activations, summed over all layers.
 _MAX_ACTIVATIONS = 2**26
 # Evaluation logs its progress after this many activations, about 30 seconds on one core.
@@ -57,61 +63,69 @@ _networks: WeakValueDictionary[Hashable, FlatModule] = WeakValueDictionary()
 class TorchObjective(SampleObjective):
     """The base class of objectives whose model x is the trainable parameters of a PyTorch module.
 
-    f_k(x) is the summed loss of the samples in subset k, times the subset's factor s_k.
+    The training data is divided into *subsets*, one per device. The loss f_k(x) of subset k is the
+    summed loss of its samples, times the weight `scales[k]`.
 
-    A subclass builds the module and runs its forward pass. Its constructor must call `_start`.
+    A subclass builds the module and runs its forward pass. Its constructor must call
+    `_create_network`.
     """
 
     dtype = np.dtype(np.float32)
     evaluation_every = 10
     evaluation_samples: int | Literal["all"] = 5000
-    _MIN_CHUNK = 1
+    _MIN_CHUNK_SIZE = 1
     _network: FlatModule
-    # `with_buffers` sets the next two attributes. These are the buffers from which training starts.
+    # The buffers from which training starts. It is None until `with_buffers` sets it.
     _buffers: Vector | None = None
-    # Maps each subset to its buffers after its latest gradient.
-    _trained: dict[int, Vector] | None = None
+    # Maps each subset to its buffers after its latest gradient. `with_buffers` creates it.
+    _buffers_by_subset: dict[int, Vector] | None = None
 
     def __init__(self, data: Data, problem: NeuralNetwork) -> None:
         super().__init__(data)
         self._problem = problem
-        self._classes: int | None = None
-        self._has_custom_loss = False  # such a loss may couple samples, so it gets whole batches
+        self._class_count: int | None = None
+        self._has_custom_loss = False  # a custom loss may couple samples, so it gets whole batches
         # A subclass sets these if it finds that the module may mix the samples of a batch.
         self._trains_on_whole_batches = False
         self._evaluates_whole_batches = False
 
-    def _start(self, features: Vector, labels: Vector, shape: Any, ratio: float = 1) -> None:
+    def _create_network(
+        self, features: Vector, labels: Vector, shape: Any, length_ratio: float = 1
+    ) -> None:
         """Build and test the network, and choose the chunk size and the number of threads.
 
         Args:
             features: The features of an example batch of `EXAMPLE_SAMPLES` samples.
             labels: The labels of the example batch.
             shape: The shape of the example batch as the module receives it.
-            ratio: The length of a real sample divided by the length of an example sample.
+            length_ratio: The length of a real sample divided by the length of an example sample.
         """
         problem = self._problem
         name = problem.model
 
-        def trial(module: Any) -> Forward:
+        def run_example(module: Any) -> ForwardPass:
             with blaming("model", name, f"failed on a batch of shape {shape}"):
                 return self._forward(module, features, labels, "cpu")
 
         function = loaded_function(name) if is_reference(name) else None
-        key = (problem, function, shape, self._classes)
+        cache_key = (problem, function, shape, self._class_count)
         is_shared = isinstance(problem, Pretrained)
-        network = _networks.get(key) if is_shared else None
+        network = _networks.get(cache_key) if is_shared else None
         if network is None:
-            network = FlatModule(problem, build=self._build, trial=trial, check=self._check)
+            network = FlatModule(
+                problem, build=self._build_module, run_example=run_example, check=self._check_module
+            )
         if is_shared:
-            _networks[key] = network
+            _networks[cache_key] = network
         self._network = network
-        self.draws_randomly = network.draws[True]  # the key True selects training mode
+        self.draws_randomly = network.is_random_in_mode[True]  # the key True selects training mode
         self.has_half_precision = network.has_half_precision
 
-        self._sample_activations: float = max(network.activations / EXAMPLE_SAMPLES * ratio, 1)
-        samples_that_fit = min(_MAX_CHUNK, int(_MAX_ACTIVATIONS / self._sample_activations))
-        self._chunk = problem.micro_batch or max(samples_that_fit, self._MIN_CHUNK)
+        per_example_sample = network.activation_count / EXAMPLE_SAMPLES
+        self._activations_per_sample: float = max(per_example_sample * length_ratio, 1)
+        samples_that_fit = int(_MAX_ACTIVATIONS / self._activations_per_sample)
+        default_size = max(min(_MAX_CHUNK_SIZE, samples_that_fit), self._MIN_CHUNK_SIZE)
+        self._chunk_size = problem.micro_batch or default_size
 
         cores = available_cores() if network.device.type == "cpu" else 1
         # Either many gradients run at once with one thread each, or one gradient uses all cores.
@@ -121,21 +135,21 @@ class TorchObjective(SampleObjective):
         self._pool = fork_safe_pool(self.threads, "torch", limit_threads)
 
     @abstractmethod
-    def _build(self) -> Any:
+    def _build_module(self) -> Any:
         """Return a new module."""
 
     @abstractmethod
-    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> ForwardPass:
         """Pass a batch through the module."""
 
     @abstractmethod
-    def _check(self, module: Any, example: Forward) -> Any:
+    def _check_module(self, module: Any, example: ForwardPass) -> Any:
         """Test the module and its forward pass, and raise ConfigError if it cannot be trained.
 
-        The result is stored as `FlatModule.traits`, for use by the subclass.
+        The result is stored as `FlatModule.check_result`, for use by the subclass.
         """
 
-    def _terms(self, labels: Vector) -> int:
+    def _loss_term_count(self, labels: Vector) -> int:
         """The number of terms that the loss of these samples averages over."""
         return len(labels)
 
@@ -144,7 +158,7 @@ class TorchObjective(SampleObjective):
         return self._network.dimension
 
     def initial(self, rng: Generator) -> Vector:
-        return self._network.initial(int(rng.integers(2**63)))
+        return self._network.initial_parameters(int(rng.integers(2**63)))
 
     def initial_buffers(self) -> Vector:
         return self._network.buffers.initial
@@ -154,7 +168,7 @@ class TorchObjective(SampleObjective):
             return self
         objective = copy(self)
         objective._buffers = buffers
-        objective._trained = {}
+        objective._buffers_by_subset = {}
         return objective
 
     def trained_buffers(self) -> Vector | None:
@@ -162,9 +176,9 @@ class TorchObjective(SampleObjective):
 
         Each subset trains its own copy, so that its gradient does not depend on other subsets.
         """
-        if not self._trained:
+        if not self._buffers_by_subset:
             return None
-        buffers = [self._trained[subset] for subset in sorted(self._trained)]
+        buffers = [self._buffers_by_subset[subset] for subset in sorted(self._buffers_by_subset)]
         return np.asarray(np.mean(buffers, axis=0))
 
     def gradients(self, model: Vector, subsets: Indices) -> Vector:
@@ -176,174 +190,191 @@ class TorchObjective(SampleObjective):
     ) -> Vector:
         result = np.empty((len(subsets), self.dimension), np.float32)
 
-        def compute(row: int, replica: Replica) -> None:
+        def compute(row: int, module_copy: ModuleCopy) -> None:
             subset = int(subsets[row])
-            trained = self._trained
+            trained = self._buffers_by_subset
             buffers = self._network.buffers
             if trained and subset in trained:
-                buffers.write(replica.module, trained[subset])
-            self._write_gradient(replica, subset, samples[row], result[row])
+                buffers.write(module_copy.module, trained[subset])
+            self._write_gradient(module_copy, subset, samples[row], result[row])
             if trained is not None:
-                trained[subset] = buffers.read(replica.module)
+                trained[subset] = buffers.read(module_copy.module)
 
-        self._run_all(compute, len(subsets), model)
+        self._run_in_training_mode(compute, len(subsets), model)
         return result
 
     def loss(self, model: Floats) -> float:
-        losses = self._batches(lambda batch: float(batch.loss()), model, self.features, self.labels)
-        return self._mean(losses, self.labels)
+        losses = self._map_batches(
+            lambda batch: float(batch.loss()), model, self.features, self.labels
+        )
+        return self._mean_loss(losses, self.labels)
 
     def named_arrays(self, model: Floats) -> Arrays:
         """The module's `state_dict()`, including frozen parameters and buffers."""
-        with self._evaluating(model) as replica:
-            state = replica.module.state_dict()
+        with self._borrow_for_evaluation(model) as module_copy:
+            state = module_copy.module.state_dict()
         tensors = {name: value for name, value in state.items() if torch.is_tensor(value)}
         return {name: to_numpy(tensor.contiguous()) for name, tensor in tensors.items()}
 
     def export(self, model: Vector, directory: Path) -> bool:
         """Save the transformers or peft submodule that contains all trained parameters, if any."""
-        with self._evaluating(model) as replica:
-            for submodule in replica.module.modules():
+        with self._borrow_for_evaluation(model) as module_copy:
+            for submodule in module_copy.module.modules():
                 if not hasattr(submodule, "save_pretrained"):
                     continue
                 trained = [tensor for tensor in submodule.parameters() if tensor.requires_grad]
-                if len(trained) == len(replica.parameters):
+                if len(trained) == len(module_copy.parameters):
                     save_full_model(submodule, directory)
                     return True
         return False
 
-    def _evaluating(self, model: Vector) -> AbstractContextManager[Replica]:
-        """Borrow a replica in evaluation mode that has these parameters."""
-        values = self._network.values(model)
-        return self._network.replica(values, training=False, buffers=self._buffers)
+    def _borrow_for_evaluation(self, model: Vector) -> AbstractContextManager[ModuleCopy]:
+        """Borrow a module copy in evaluation mode that has these parameters."""
+        values = self._network.unflatten(model)
+        return self._network.borrow_copy(values, training=False, buffers=self._buffers)
 
-    def _write_gradient(self, replica: Replica, subset: int, chosen: Indices, row: Vector) -> None:
+    def _write_gradient(
+        self, module_copy: ModuleCopy, subset: int, minibatch: Indices, row: Vector
+    ) -> None:
         """Write the minibatch gradient of a subset to `row`, which has the shape (Q,).
 
-        `chosen` has the indices of the minibatch's samples within the subset.
+        `minibatch` holds sample indices that are relative to the start of the subset.
         """
-        if not len(chosen):
+        if not len(minibatch):
             row[:] = 0
             return
 
         parts = torch.from_numpy(row).split(self._network.lengths)
         # The ratio of subset size to batch size makes the minibatch gradient unbiased.
-        scale = float(self.scales[subset]) * int(self.sizes[subset]) / len(chosen)
+        scale = float(self.scales[subset]) * int(self.sizes[subset]) / len(minibatch)
         terms_per_sample = self._terms_per_sample(subset)
-        for chunk in self._chunks(len(chosen), training=True):
-            members = self._starts[subset] + chosen[chunk]
+        for chunk in self._chunks(len(minibatch), training=True):
+            members = self._starts[subset] + minibatch[chunk]
             labels = self.labels[members]
-            # The key seeds dropout. It uses indices within the subset, because the global indices
+            # Seed dropout with the indices within the subset, because the global indices
             # depend on which other subsets this process has.
-            key = np.append(subset, chosen[chunk])
-            self._backward(replica, (self.features[members], labels), key)
+            dropout_key = np.append(subset, minibatch[chunk])
+            self._backward(module_copy, (self.features[members], labels), dropout_key)
 
             # The backward pass differentiated the chunk's mean loss, so turn the mean into a sum.
-            factor = scale * self._terms(labels) / terms_per_sample
+            factor = scale * self._loss_term_count(labels) / terms_per_sample
             is_first_chunk = chunk.start == 0  # then `row` is still uninitialized
-            for part, parameter in zip(parts, replica.parameters, strict=True):
+            for part, parameter in zip(parts, module_copy.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
                 previous_sum = part.new_zeros(()) if is_first_chunk else part
                 parameter.grad = None
                 torch.add(previous_sum, gradient.flatten().cpu().float(), alpha=factor, out=part)
 
-    def _backward(self, replica: Replica, batch: Batch, key: Indices) -> None:
-        """Store the gradient of a batch's mean loss in the `grad` of the replica's parameters."""
-        # Use `backward`, because `autograd.grad` skips the layers inside a reentrant checkpoint.
-        if self._has_custom_loss or self._network.recomputes:
+    def _backward(self, module_copy: ModuleCopy, batch: Batch, dropout_key: Indices) -> None:
+        """Store the gradient of a batch's mean loss in the `grad` of each trainable parameter."""
+        # Use `backward`, because `autograd.grad` skips layers that use reentrant activation
+        # checkpointing.
+        if self._has_custom_loss or self._network.recomputes_layers:
             # The backward pass may recompute layers and must get the same dropout masks, so it runs
-            # inside `_apply`, where the generators are seeded.
-            self._apply(lambda result: result.loss().backward(), replica, batch, key)
+            # inside `_run_forward`, where the generators are seeded.
+            self._run_forward(
+                lambda result: result.loss().backward(), module_copy, batch, dropout_key
+            )
         else:
-            loss = self._apply(lambda result: result.loss(), replica, batch, key)
+            loss = self._run_forward(lambda result: result.loss(), module_copy, batch, dropout_key)
             loss.backward()
 
     def _terms_per_sample(self, subset: int) -> float:
         """The mean number of loss terms, such as labelled tokens, of a subset's samples."""
         if subset not in self._cache:
             labels = self.labels[self._members(subset)]
-            self._cache[subset] = self._terms(labels) / max(len(labels), 1)
+            self._cache[subset] = self._loss_term_count(labels) / max(len(labels), 1)
         return float(self._cache[subset])
 
     def _evaluate_held_out(
-        self, model: Vector, keep: Callable[[Forward], T]
+        self, model: Vector, extract: Callable[[ForwardPass], T]
     ) -> tuple[dict[str, float], list[T]]:
-        """Return the training and the held-out loss, and `keep(batch)` for each held-out batch."""
+        """Return the training and held-out losses, and `extract(batch)` of each held-out batch."""
         features = self.held_out["features"]
         labels = self.held_out["labels"]
 
-        def summarize(batch: Forward) -> tuple[float, T]:
-            return float(batch.loss()), keep(batch)
+        def summarize(batch: ForwardPass) -> tuple[float, T]:
+            return float(batch.loss()), extract(batch)
 
-        batches = self._batches(summarize, model, features, labels)
-        held_out_loss = self._mean([loss for loss, _ in batches], labels)
+        batches = self._map_batches(summarize, model, features, labels)
+        held_out_loss = self._mean_loss([loss for loss, _ in batches], labels)
         # With federated data, the server's test set also serves as its training data.
         training_loss = held_out_loss if features is self.features else self.loss(model)
         metrics = {"loss": training_loss, HELD_OUT_LOSS: held_out_loss}
-        return metrics, [kept for _, kept in batches]
+        return metrics, [extracted for _, extracted in batches]
 
-    def _mean(self, batch_means: Sequence[float], labels: Vector) -> float:
+    def _mean_loss(self, batch_means: Sequence[float], labels: Vector) -> float:
         """Compute the mean loss of the samples with these labels from the means of their chunks."""
-        terms = [self._terms(labels[chunk]) for chunk in self._chunks(len(labels))]
+        terms = [self._loss_term_count(labels[chunk]) for chunk in self._chunks(len(labels))]
         total = sum(mean * count for mean, count in zip(batch_means, terms, strict=True))
         return total / sum(terms)
 
-    def _batches(
-        self, function: Callable[[Forward], T], model: Vector, features: Vector, labels: Vector
+    def _map_batches(
+        self, function: Callable[[ForwardPass], T], model: Vector, features: Vector, labels: Vector
     ) -> list[T]:
         """Split the samples into batches, and apply a function to each forward pass."""
         all_samples = np.arange(len(labels))
         chunks = self._chunks(len(labels))
 
-        def compute(i: int, replica: Replica) -> T:
+        def compute(i: int, module_copy: ModuleCopy) -> T:
             members = all_samples[chunks[i]]
             batch = features[members], labels[members]
-            return self._apply(function, replica, batch, key=members)
+            return self._run_forward(function, module_copy, batch, dropout_key=members)
 
         results = []
-        log_interval = math.ceil(_ACTIVATIONS_PER_LOG_LINE / self._sample_activations / self._chunk)
+        samples_per_log_line = _ACTIVATIONS_PER_LOG_LINE / self._activations_per_sample
+        log_interval = math.ceil(samples_per_log_line / self._chunk_size)  # in chunks
         is_slow = len(chunks) > log_interval
-        for i, result in enumerate(self._map(compute, len(chunks), model, training=False)):
+        chunk_results = self._map_over_copies(compute, len(chunks), model, training=False)
+        for i, result in enumerate(chunk_results):
             results.append(result)
             is_last = i == len(chunks) - 1
             if is_slow and (i % log_interval == 0 or is_last):
                 logger.info("evaluated %d of %d samples", chunks[i].stop, len(labels))
         return results
 
-    def _run_all(self, compute: Callable[[int, Replica], None], count: int, model: Vector) -> None:
-        """Run `_map` in training mode, and wait for all calls."""
-        for _ in self._map(compute, count, model, training=True):
+    def _run_in_training_mode(
+        self, compute: Callable[[int, ModuleCopy], None], count: int, model: Vector
+    ) -> None:
+        """Run `_map_over_copies` in training mode, and wait for all calls."""
+        for _ in self._map_over_copies(compute, count, model, training=True):
             pass
 
-    def _map(
-        self, compute: Callable[[int, Replica], T], count: int, model: Vector, *, training: bool
+    def _map_over_copies(
+        self, compute: Callable[[int, ModuleCopy], T], count: int, model: Vector, *, training: bool
     ) -> Iterator[T]:
-        """Call `compute(i, replica)` for each i < `count`, on replicas with these parameters."""
-        values = self._network.values(model)
+        """Call `compute(i, module_copy)` for each i < `count`, on copies with these parameters."""
+        values = self._network.unflatten(model)
 
         def run(i: int) -> T:
-            with self._network.replica(values, training=training, buffers=self._buffers) as replica:
-                return compute(i, replica)
+            with self._network.borrow_copy(
+                values, training=training, buffers=self._buffers
+            ) as module_copy:
+                return compute(i, module_copy)
 
         if self._network.device.type != "cpu":
             return map(run, range(count))
         return self._pool().map(run, range(count))
 
-    def _apply(
-        self, function: Callable[[Forward], T], replica: Replica, batch: Batch, key: Indices
+    def _run_forward(
+        self,
+        function: Callable[[ForwardPass], T],
+        module_copy: ModuleCopy,
+        batch: Batch,
+        dropout_key: Indices,
     ) -> T:
-        """Apply a function to a batch's forward pass, with dropout masks that depend on `key`."""
+        """Run a batch's forward pass with seeded dropout, and apply a function to the result."""
         device = self._network.device
-        training = replica.training
+        training = module_copy.training
 
         def forward() -> T:
             with torch.set_grad_enabled(training):
-                return function(self._forward(replica.module, *batch, device))
+                return function(self._forward(module_copy.module, *batch, device))
 
-        if not self._network.draws[training]:
+        if not self._network.is_random_in_mode[training]:
             return forward()
         # The seed includes the model, so dropout differs between rounds with the same samples.
-        entropy = [checksum(replica.parameters), *key.tolist()]
+        entropy = [parameter_checksum(module_copy.parameters), *dropout_key.tolist()]
         seed = SeedSequence(entropy).generate_state(1, np.uint64)[0]
         return run_seeded(int(seed), device, forward, self._inner_threads)
 
@@ -351,7 +382,7 @@ class TorchObjective(SampleObjective):
         """Split a batch of `count` samples into the chunks that get separate forward passes."""
         if self._has_custom_loss or self._needs_whole_batches(training):
             return even_slices(count, limit=max(count, 1))
-        return even_slices(count, limit=self._chunk)
+        return even_slices(count, limit=self._chunk_size)
 
     def _needs_whole_batches(self, training: bool) -> bool:
         """Return True if the module needs whole batches, as BatchNorm does in training."""
@@ -366,7 +397,7 @@ def even_slices(count: int, limit: int) -> list[slice]:
     return [slice(count * i // parts, count * (i + 1) // parts) for i in range(parts)]
 
 
-def joined(batches: Sequence[Any]) -> Any:
+def concatenate_batches(batches: Sequence[Any]) -> Any:
     """Concatenate tensors, or nested tuples and dictionaries of tensors."""
     if len(batches) == 1:
         return batches[0]

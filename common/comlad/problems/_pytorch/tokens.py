@@ -17,8 +17,8 @@ from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import load_module, load_tokenizer, with_lora
-from comlad.problems._pytorch.network import Forward
-from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, joined
+from comlad.problems._pytorch.network import ForwardPass
+from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, concatenate_batches
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import array_error
 
@@ -32,13 +32,13 @@ class _Traits(NamedTuple):
     """The properties of a language model that test runs reveal.
 
     Attributes:
-        ids: The number of token ids that the model accepts as input.
-        shifts: True if position i − 1 predicts label i, so that the first label is unused.
+        input_vocabulary_size: The number of token ids that the model accepts as input.
+        shifts_labels: True if position i − 1 predicts label i, so that the first label is unused.
         looks_ahead: True if the logits at a position depend on later tokens.
     """
 
-    ids: int
-    shifts: bool
+    input_vocabulary_size: int
+    shifts_labels: bool
     looks_ahead: bool
 
 
@@ -46,7 +46,7 @@ class TokenObjective(TorchObjective):
     """The objective of `LanguageModel`.
 
     f_k(x) is the mean loss of the labelled tokens of subset k, times s_k m_k. Here m_k is the
-    number of sequences in the subset and s_k is its factor, so s_k m_k is 1 by default.
+    number of sequences in the subset and s_k is `scales[k]`, so s_k m_k is 1 by default.
 
     Args:
         data: Token ids as `features` and their `labels`, both int64 of shape (m, length).
@@ -69,16 +69,18 @@ class TokenObjective(TorchObjective):
         example_length = min(_EXAMPLE_LENGTH, length)
         sequence = np.arange(example_length) % 2  # every vocabulary has the ids 0 and 1
         example = np.tile(sequence, (EXAMPLE_SAMPLES, 1))
-        self._start(example, example, shape=example.shape, ratio=length / example_length)
-        self._traits: _Traits = self._network.traits
-        self._vocabulary = self._network.output_shape[-1]
+        self._create_network(
+            example, example, shape=example.shape, length_ratio=length / example_length
+        )
+        self._traits: _Traits = self._network.check_result
+        self._output_vocabulary_size = self._network.output_shape[-1]
 
         for arrays in (data.train, data.held_out):
             if arrays:
                 self._check_tokens(arrays["features"], arrays["labels"])
 
     def with_flipped_labels(self) -> Self:
-        flipped = self._vocabulary - 1 - self.labels
+        flipped = self._output_vocabulary_size - 1 - self.labels
         return self._with_labels(np.where(self.labels == IGNORED, IGNORED, flipped))
 
     def token_ids(self, key: str, text: str | Sequence[int]) -> Indices:
@@ -88,7 +90,7 @@ class TokenObjective(TorchObjective):
             ConfigError: The model is not causal, or a token is outside its vocabulary. The error
                 names the setting `key`.
         """
-        if not self._traits.shifts or self._traits.looks_ahead:
+        if not self._traits.shifts_labels or self._traits.looks_ahead:
             raise ConfigError("requires a causal language model", code="conflict")
         ids: Any = text
         if isinstance(text, str):
@@ -96,7 +98,7 @@ class TokenObjective(TorchObjective):
             require(tokenizer is not None, key, text, "must be token ids: there is no tokenizer")
             ids = tokenizer(text, add_special_tokens=False)["input_ids"]
 
-        count = min(self._traits.ids, self._vocabulary)
+        count = min(self._traits.input_vocabulary_size, self._output_vocabulary_size)
         fits = len(ids) > 0 and min(ids) >= 0 and max(ids) < count
         require(fits, key, text, f"must consist of tokens with ids from 0 to {count - 1}")
         return np.array(ids, np.int64)
@@ -113,7 +115,7 @@ class TokenObjective(TorchObjective):
             An array of shape (m,) with 1 for a match, 0 for a mismatch, and NaN if a logit is NaN.
         """
 
-        def matches(batch: Forward) -> Any:
+        def matches(batch: ForwardPass) -> Any:
             best_logits, predicted = batch.outputs[:, :-1].max(dim=-1)
             expected = batch.targets[:, 1:]
             is_correct = (predicted == expected) | (expected == IGNORED)
@@ -121,21 +123,21 @@ class TokenObjective(TorchObjective):
             results = is_correct.all(dim=1).float()
             return results.masked_fill(is_undefined, np.nan).cpu().numpy()
 
-        return np.concatenate(self._batches(matches, model, ids, labels), dtype=np.float64)
+        return np.concatenate(self._map_batches(matches, model, ids, labels), dtype=np.float64)
 
     def evaluate(self, model: Floats) -> Mapping[str, float]:
         if not self.held_out:
             return {"loss": self.loss(model)}
 
-        metrics, batches = self._evaluate_held_out(model, keep=self._metric_inputs())
+        metrics, batches = self._evaluate_held_out(model, extract=self._metric_input_extractor())
         with np.errstate(over="ignore"):
             metrics["perplexity"] = float(np.exp(metrics[HELD_OUT_LOSS]))
         if self._problem.metric is not None:
-            logits, labels = joined(batches)
+            logits, labels = concatenate_batches(batches)
             metrics |= self._problem.custom_metrics(logits, labels)
         return metrics
 
-    def _metric_inputs(self) -> Callable[[Forward], tuple[Any, ...]]:
+    def _metric_input_extractor(self) -> Callable[[ForwardPass], tuple[Any, ...]]:
         """Return a function that extracts the inputs of the custom metric from a batch.
 
         The function pads the logits and the labels to a common length, so that batches can be
@@ -147,7 +149,7 @@ class TokenObjective(TorchObjective):
 
         ids = self.held_out["features"]
         longest = _longest_sequence(ids)
-        sequence_bytes = 4 * longest * self._vocabulary  # a float32 logit has 4 bytes
+        sequence_bytes = 4 * longest * self._output_vocabulary_size  # a float32 logit has 4 bytes
         # Divide by 4, because concatenating the batches doubles their memory, and at most half of
         # the host's memory should be used.
         capacity = psutil.virtual_memory().total // (4 * sequence_bytes)
@@ -157,10 +159,10 @@ class TokenObjective(TorchObjective):
                 "metric", metric, f"{reason}; set [evaluation] samples = {capacity}"
             )
 
-        def padded(batch: Forward) -> tuple[Any, ...]:
-            missing = longest - batch.targets.shape[1]
-            logits = F.pad(batch.outputs, (0, 0, 0, missing))  # pads the sequence axis
-            labels = F.pad(batch.targets, (0, missing), value=IGNORED)
+        def padded(batch: ForwardPass) -> tuple[Any, ...]:
+            padding_length = longest - batch.targets.shape[1]
+            logits = F.pad(batch.outputs, (0, 0, 0, padding_length))  # pads the sequence axis
+            labels = F.pad(batch.targets, (0, padding_length), value=IGNORED)
             return logits, labels
 
         return padded
@@ -169,11 +171,11 @@ class TokenObjective(TorchObjective):
         problem = self._problem
         # Save only the adapter if it can name its base model. A model from a function has no name.
         if problem.lora and not is_reference(problem.model):
-            with self._evaluating(model) as replica:
-                config = replica.module.peft_config["default"]
+            with self._borrow_for_evaluation(model) as module_copy:
+                config = module_copy.module.peft_config["default"]
                 config.base_model_name_or_path = problem.model
                 config.revision = problem.revision
-                replica.module.save_pretrained(directory, save_embedding_layers=False)
+                module_copy.module.save_pretrained(directory, save_embedding_layers=False)
             # peft writes a model card, which would reveal a local path.
             (directory / "README.md").unlink(missing_ok=True)
         elif not super().export(model, directory):
@@ -184,7 +186,7 @@ class TokenObjective(TorchObjective):
             tokenizer.save_pretrained(directory)
         return True
 
-    def _build(self) -> Any:
+    def _build_module(self) -> Any:
         problem = self._problem
         module = load_module(problem, "AutoModelForCausalLM")
         config = getattr(module, "config", None)
@@ -198,7 +200,7 @@ class TokenObjective(TorchObjective):
         task = None if is_reference(problem.model) else "CAUSAL_LM"
         return with_lora(module, problem.lora, task)
 
-    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> Forward:
+    def _forward(self, module: Any, features: Vector, labels: Vector, device: Any) -> ForwardPass:
         longest = _longest_sequence(features)
         ids = torch.tensor(features[:, :longest], device=device)
         targets = torch.tensor(labels[:, :longest], device=device)
@@ -206,11 +208,11 @@ class TokenObjective(TorchObjective):
         ids = ids.clamp(min=0)  # padding needs a valid token id
 
         base = module.get_base_model() if hasattr(module, "get_base_model") else module
-        accepted = inspect.signature(base.forward).parameters
-        if "labels" in accepted:
-            options = {"use_cache": False} if "use_cache" in accepted else {}
+        forward_parameters = inspect.signature(base.forward).parameters
+        if "labels" in forward_parameters:
+            options = {"use_cache": False} if "use_cache" in forward_parameters else {}
             outputs = module(input_ids=ids, attention_mask=mask, labels=targets, **options)
-            return Forward(outputs.logits, targets, loss=lambda: outputs.loss)
+            return ForwardPass(outputs.logits, targets, loss=lambda: outputs.loss)
 
         logits = module(ids)
         next_tokens = F.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
@@ -218,9 +220,9 @@ class TokenObjective(TorchObjective):
         def loss() -> Any:
             return F.cross_entropy(logits.flatten(0, 1).float(), next_tokens)
 
-        return Forward(logits, targets, loss)
+        return ForwardPass(logits, targets, loss)
 
-    def _check(self, module: Any, example: Forward) -> _Traits:
+    def _check_module(self, module: Any, example: ForwardPass) -> _Traits:
         shape = tuple(getattr(example.outputs, "shape", ()))
         name = self._problem.model
         ids = example.targets.numpy()
@@ -231,9 +233,9 @@ class TokenObjective(TorchObjective):
         if not (torch.is_tensor(loss) and loss.ndim == 0 and loss.requires_grad):
             reason = f"returned the loss {loss}; expected a scalar tensor"
             raise setting_error("model", name, reason, "wrong-type")
-        return self._find_traits(module, ids, vocabulary=shape[-1])
+        return self._find_traits(module, ids, output_vocabulary_size=shape[-1])
 
-    def _find_traits(self, module: Any, ids: Indices, vocabulary: int) -> _Traits:
+    def _find_traits(self, module: Any, ids: Indices, output_vocabulary_size: int) -> _Traits:
         """Detect the traits of a module from two batches that differ only in their last tokens.
 
         If the earlier logits differ too, the module looks ahead. Only the first token is labelled,
@@ -264,8 +266,8 @@ class TokenObjective(TorchObjective):
         if causal_flags == {False}:
             looks_ahead = True
         return _Traits(
-            ids=_input_vocabulary(module, default=vocabulary),
-            shifts=not uses_first_label,
+            input_vocabulary_size=_input_vocabulary_size(module, default=output_vocabulary_size),
+            shifts_labels=not uses_first_label,
             looks_ahead=looks_ahead,
         )
 
@@ -274,25 +276,26 @@ class TokenObjective(TorchObjective):
         has_target = is_labelled[:, 1:].any(axis=1)
         if not has_target.all():
             raise array_error("labels", "has a sequence with no label after its first token")
-        self._check_range("token ids", ids[ids != PADDING], count=self._traits.ids)
-        self._check_range("labels", labels[is_labelled], count=self._vocabulary)
+        self._check_range(
+            "token ids", ids[ids != PADDING], count=self._traits.input_vocabulary_size
+        )
+        self._check_range("labels", labels[is_labelled], count=self._output_vocabulary_size)
 
-        sees_labels = self._traits.looks_ahead or not self._traits.shifts
+        sees_labels = self._traits.looks_ahead or not self._traits.shifts_labels
         if sees_labels and (ids == labels)[is_labelled].all():
             reason = "can see the tokens that it must predict, and would learn to copy them"
             fix = "use a causal model, or labels that differ from the input"
             raise setting_error("model", self._problem.model, f"{reason}; {fix}", "conflict")
 
     def _check_range(self, description: str, values: Vector, count: int) -> None:
-        wrong = values[(values < 0) | (values >= count)]
-        if wrong.size:
-            reason = (
-                f"accepts {description} from 0 to {count - 1}, but the data contains {wrong[0]}"
-            )
+        out_of_range = values[(values < 0) | (values >= count)]
+        if out_of_range.size:
+            example = out_of_range[0]
+            reason = f"accepts {description} from 0 to {count - 1}, but the data contains {example}"
             raise setting_error("model", self._problem.model, reason, "mismatch")
 
-    def _terms(self, labels: Vector) -> int:
-        if self._traits.shifts:
+    def _loss_term_count(self, labels: Vector) -> int:
+        if self._traits.shifts_labels:
             labels = labels[:, 1:]
         return int((labels != IGNORED).sum())
 
@@ -302,7 +305,7 @@ def _longest_sequence(ids: Vector) -> int:
     return int((ids != PADDING).sum(axis=1).max())
 
 
-def _input_vocabulary(module: Any, default: int) -> int:
+def _input_vocabulary_size(module: Any, default: int) -> int:
     """The number of token ids that a module's embedding accepts."""
     if hasattr(module, "get_input_embeddings"):
         return len(module.get_input_embeddings().weight)
