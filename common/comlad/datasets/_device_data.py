@@ -260,19 +260,19 @@ def columns_without_scales(problem: object) -> tuple[str, ...]:
 
 
 def scales_to_report(problem: SampleData, samples: Samples) -> Scales | None:
-    """Compute the scales that a device reports for the open columns of its arranged samples.
+    """Compute the missing scales from a device's arranged samples, for its report to the server.
 
     To disclose less, the mean and the standard deviation are both rounded to multiples of a step.
     The step is a power of two between 1/16 and 1/8 of the standard deviation. The mean of a
     constant column is not rounded.
 
     Returns:
-        The scales, or None if no column is open or if the device has fewer than 5 samples.
+        The scales, or None if no scales are missing or if the device has fewer than 5 samples.
     """
     if len(samples.labels) < _MIN_SAMPLES or not columns_without_scales(problem):
         return None
 
-    means, deviations = _open_scales(problem, samples)
+    means, deviations = _compute_missing_scales(problem, samples)
     _, exponents = np.frexp(deviations)  # 2^exponent is the next power of two above the deviation
     steps = np.ldexp(1.0, exponents - _DISCLOSED_BITS)
     rounded_means = np.where(deviations > 0, np.round(means / steps) * steps, means)
@@ -281,14 +281,14 @@ def scales_to_report(problem: SampleData, samples: Samples) -> Scales | None:
 
 
 def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
-    """Set the scales of the open columns by robustly aggregating the devices' reports.
+    """Set the missing scales by robustly aggregating the devices' reports.
 
     The mean is the trimmed mean of the reported means. The variance is the trimmed mean of the
     devices' mean squared distances from that mean, so it includes the differences between devices.
     Trimming f values at each end keeps both within the range of the honest reports.
 
     Args:
-        problem: A problem with open columns.
+        problem: A problem that has `columns_without_scales`.
         reports: Maps each device id to its `scales_to_report`. With 2f or fewer reports, the test
             set provides the scales instead. Without a test set, the columns then stay unscaled.
         f: The number of Byzantine devices to tolerate.
@@ -321,7 +321,7 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
             f"Byzantine. A robust aggregator may keep its weight at 0; {_SET_SCALES_HINT}"
         )
     if test is not None and test.features.ndim == 2:
-        is_constant_in_test = _open_scales(problem, test).deviations == 0
+        is_constant_in_test = _compute_missing_scales(problem, test).deviations == 0
         if untested := names_where(names, is_constant_in_test & (common_deviation > 0)):
             warnings.append(
                 f"{untested}: constant in the test set but not on the devices, so the test metrics "
@@ -350,7 +350,7 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
 
 
 def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tuple[T, list[str]]:
-    """Scale the open columns by the test set if there is one; otherwise leave them unscaled."""
+    """Take the missing scales from the test set. Without one, leave those columns unscaled."""
     if test is not None:
         problem, warnings = with_test_scales(problem, test)
         return problem, [f"{reason}; standardizing with the test set instead", *warnings]
@@ -361,12 +361,12 @@ def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tupl
 
 
 def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
-    """Set the scales of the open columns from the server's arranged test samples.
+    """Set the missing scales from the server's arranged test samples.
 
     Returns:
         A copy of the problem that has the scales, and warnings for the user.
     """
-    means, deviations = _open_scales(problem, test)
+    means, deviations = _compute_missing_scales(problem, test)
     warnings = []
     if constant := names_where(columns_without_scales(problem), deviations == 0):
         warnings.append(f"{constant}: not scaled (constant in the test set); {_SET_SCALES_HINT}")
@@ -409,8 +409,8 @@ def _lacks_label_scale(problem: SampleData) -> bool:
     return problem.label_scale is None and problem.standardizes_labels()
 
 
-def _open_scales(problem: SampleData, samples: Samples) -> Scales:
-    """Compute the scales of the open columns from arranged samples."""
+def _compute_missing_scales(problem: SampleData, samples: Samples) -> Scales:
+    """Compute the scales of the `columns_without_scales` from arranged samples."""
     parts = []
     if _lacks_scales(problem):
         parts.append(Scales.of(samples.features))
@@ -423,10 +423,10 @@ def _open_scales(problem: SampleData, samples: Samples) -> Scales:
 
 
 def _with_scales(problem: T, scales: Scales) -> T:
-    """Store the scales of the open columns in the problem's settings."""
+    """Store the scales of the `columns_without_scales` in the problem's settings."""
     means = scales.means.tolist()
     deviations = scales.deviations.tolist()
-    if _lacks_label_scale(problem):  # the label is the last open column
+    if _lacks_label_scale(problem):  # the label is the last of these columns
         problem = replace(problem, label_scale=(means.pop(), deviations.pop()))
     if means:
         problem = replace(problem, means=tuple(means), deviations=tuple(deviations))

@@ -12,7 +12,7 @@ from comlad.problems import Arrays, Data, Objective
 from comlad.rounds import HookState, RoundHook, ServerState
 from comlad.runs import Totals
 
-HookStates = Mapping[str, HookState]  # by the name of the hook
+HookStates = Mapping[str, HookState]  # the saved state of each hook, by the hook's name
 Hooks = Iterable[RoundHook]
 
 
@@ -23,7 +23,8 @@ class LoadedRun:
     Attributes:
         experiment: The settings, including all defaults that depend on the data.
         data: The data of all devices. It has no training samples if devices hold their own.
-        objective: The objective over all training data, or over the test data if there is no other.
+        objective: The objective over all training data, or over the test data if the server has
+            no training data.
         evaluation_objective: The objective over the samples that evaluate the model.
         device_data: The devices' own samples, if `with_device_data` has loaded them.
         device_source: The path pattern from which `device_data` was read.
@@ -55,9 +56,11 @@ class LoadedRun:
 
     @property
     def sizes(self) -> list[int]:
-        """The sample count of each subset; empty if there are no samples on this machine."""
-        sizes = getattr(self.objective, "sizes", ())
-        return [int(size) for size in sizes] if self.all_data.train else []
+        """The sample count of each data subset; empty if there are no samples on this machine."""
+        if not self.all_data.train:
+            return []
+        sizes = getattr(self.objective, "sizes", ())  # not every objective is a sum over samples
+        return [int(size) for size in sizes]
 
 
 class Feature:
@@ -104,5 +107,10 @@ class Feature:
         return ()
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        """The keys that the feature adds to summary.json; `samples` are the claimed counts."""
+        """Return the keys that the feature adds to summary.json.
+
+        Args:
+            samples: The number of samples that each device claims to have, by device ID.
+            totals: The statistics of all rounds.
+        """
         return {}

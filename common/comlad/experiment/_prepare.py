@@ -63,9 +63,11 @@ def prepare(experiment: Experiment) -> PreparedRun:
             raise ConfigError(message, code="unavailable") from error
 
     resolved = _resolved_components(experiment, objective)
-    evaluation, evaluated = _resolved_evaluation(experiment, problem, server_data, objective)
+    evaluation, evaluation_objective = _resolved_evaluation(
+        experiment, problem, server_data, objective
+    )
     experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
-    for feature in PreparedRun(experiment, data, objective, evaluated).features:
+    for feature in PreparedRun(experiment, data, objective, evaluation_objective).features:
         experiment = replace(experiment, **feature.resolved())
 
     if len(objective.initial_buffers()):
@@ -75,7 +77,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
         # Only validate the model here. It may be large, so it is read again when needed.
         read_start(experiment.start_from, objective.dimension)
 
-    prepared = PreparedRun(experiment, data, objective, evaluated)
+    prepared = PreparedRun(experiment, data, objective, evaluation_objective)
     prepared.check_features()
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     _check_monitored_metric(prepared, buffers)
@@ -118,13 +120,15 @@ def _resolved_evaluation(
 ) -> tuple[Evaluation, Objective]:
     """Return [evaluation] with its defaults, and the objective over the evaluated samples."""
     evaluation = experiment.evaluation.resolved(objective)
-    distinct = data.without_copies()  # the loss counts each sample once
-    whole = objective if distinct is data else problem.objective(distinct)
+    distinct_data = data.without_copies()  # the loss counts each sample once
+    full_objective = objective if distinct_data is data else problem.objective(distinct_data)
     with error_context("[evaluation]"):
-        evaluated = evaluation.objective(problem, data=distinct, whole=whole, seed=experiment.seed)
-    if evaluated is whole:
+        evaluation_objective = evaluation.objective(
+            problem, data=distinct_data, whole=full_objective, seed=experiment.seed
+        )
+    if evaluation_objective is full_objective:
         evaluation = replace(evaluation, samples="all")
-    return evaluation, evaluated
+    return evaluation, evaluation_objective
 
 
 def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:

@@ -90,9 +90,11 @@ class PreparedRun(LoadedRun):
         if network is None:
             return None
         models_per_step = 2 if experiment.estimator.uses_last_model else 1
-        gradients = models_per_step * experiment.subsets_per_device
+        gradients_per_step = models_per_step * experiment.subsets_per_device
         computers = network.computers(experiment.devices.count, experiment.seed)
-        return Fleet(network, computers, experiment.seed, gradients, experiment.local.steps)
+        return Fleet(
+            network, computers, experiment.seed, gradients_per_step, experiment.local.steps
+        )
 
     def initial_model(self) -> Vector:
         experiment = self.experiment
@@ -116,10 +118,10 @@ class PreparedRun(LoadedRun):
         self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
     ) -> Coordinator:
         experiment = self.experiment
-        weigh = experiment.weighting if weights_by_samples(experiment.problem) else None
+        weighting_fn = experiment.weighting if weights_by_samples(experiment.problem) else None
         if samples is None and self.data.train:  # otherwise the devices claim their counts
             samples = self.samples
-        policy = TallyPolicy(experiment.devices, self.method.aggregator, weigh)
+        policy = TallyPolicy(experiment.devices, self.method.aggregator, weighting_fn)
         return Coordinator(policy, experiment.seed, samples, was_absent)
 
     def hooks(
@@ -169,7 +171,7 @@ class PreparedRun(LoadedRun):
         return summary
 
     def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
-        """The subsets whose data these devices need: all that they can be assigned."""
+        """Return the indices of all data subsets that may be assigned to these devices."""
         count = self.experiment.devices.count
         needs_all = reassigns_subsets(self.experiment) or not self.data.train
         # Only a `ScaledObjective` can be split. `hasattr` is faster than a Protocol check.
@@ -187,20 +189,22 @@ class PreparedRun(LoadedRun):
 
     def describe_data(self) -> str | None:
         """Describe the samples and their assignment in one line; None if there are no samples."""
-        load = self.experiment.subsets_per_device
+        subset_count = self.experiment.subsets_per_device
         tasks = getattr(self.experiment.coding, "tasks", "")
-        subsets = "one subset" if load == 1 else f"{load} subsets"
+        subsets = "one subset" if subset_count == 1 else f"{subset_count} subsets"
         if self.data.copies:
-            holders = "each honest device keeps one subset, and Byzantine devices get random copies"
+            assignment_text = (
+                "each honest device keeps one subset, and Byzantine devices get random copies"
+            )
         elif tasks == "fixed":
-            holders = f"each device keeps {subsets}"
+            assignment_text = f"each device keeps {subsets}"
             if self.experiment.devices.byzantine_count:
-                holders += ", including the attackers"
+                assignment_text += ", including the attackers"
         else:
-            holders = f"each device gets {subsets} per round"
+            assignment_text = f"each device gets {subsets} per round"
             if tasks == "redrawn":
-                holders += ", at random"
-        return self.all_data.describe(holders)
+                assignment_text += ", at random"
+        return self.all_data.describe(assignment_text)
 
     def describe(self) -> list[str]:
         """The lines to show before a run: its data, participants, presets and privacy."""
@@ -229,7 +233,7 @@ class PreparedRun(LoadedRun):
             feature.check()
 
     def check_device_data(self) -> None:
-        """Raise ConfigError if the devices cannot run on this machine, as for lack of data."""
+        """Raise ConfigError if the devices cannot run on this machine, for example without data."""
         for feature in self.features:
             feature.check_local_devices()
 
@@ -239,7 +243,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     coding = experiment.coding
     estimator = experiment.estimator
     seed = experiment.seed
-    device = device_method(
+    device_stages = device_method(
         objective,
         coding,
         experiment.devices.count,
@@ -251,24 +255,26 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
 
     optimizer = ServerOptimizer(experiment.step)
     keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
-    dense = RoundAggregator(
+    dense_aggregator = RoundAggregator(
         experiment.aggregator,
-        device.width,
-        device.dtype,
+        device_stages.width,
+        device_stages.dtype,
         model_dtype=np.dtype(objective.dtype),
         keeps_aggregate=keeps_aggregate,
         allows_columns=optimizer.is_plain and not keeps_aggregate,
         may_overflow=not aggregates_messages(estimator),
     )
-    compressors = device.possible_compressors
-    aggregator = round_aggregator(dense, coding, estimator, compressors, device.rounding)
+    compressors = device_stages.possible_compressors
+    aggregator = round_aggregator(
+        dense_aggregator, coding, estimator, compressors, device_stages.rounding
+    )
     mask_compressor = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
 
     is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
     return Method(
-        local=device.local,
+        local=device_stages.local,
         estimator=estimator,
-        compressor=device.compressor,
+        compressor=device_stages.compressor,
         downlink=DownlinkStage(experiment.downlink, seed, mask_compressor),
         aggregator=aggregator,
         optimizer=optimizer,

@@ -66,8 +66,8 @@ def start_tables(start_from: str) -> dict[str, Any]:
 
 def with_scales_of(problem: Any, table: Mapping[str, Any]) -> Any:
     """Copy any missing feature scales from the [problem] table of an earlier run."""
-    missing = [key for key in SCALE_KEYS if key in table and getattr(problem, key) is None]
-    return replace(problem, **{key: tuple(table[key]) for key in missing})
+    missing_keys = [key for key in SCALE_KEYS if key in table and getattr(problem, key) is None]
+    return replace(problem, **{key: tuple(table[key]) for key in missing_keys})
 
 
 def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterator[str]:
@@ -78,22 +78,22 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
     if data_seed is None:
         data_seed = seed
 
-    run = f"start_from = {start_from!r}: that run"
+    prefix = f"start_from = {start_from!r}: that run"
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
-        earlier = tables["problem"].get("data_seed", tables["seed"])
-        if earlier != data_seed:
+        earlier_seed = tables["problem"].get("data_seed", tables["seed"])
+        if earlier_seed != data_seed:
             yield (
-                f"{run} split its data with seed {earlier}, so it may have trained on samples that "
-                "are now held out; unless the data has a separate test set, "
-                f"set problem.data_seed = {earlier}"
+                f"{prefix} split its data with seed {earlier_seed}, so it may have trained on "
+                "samples that are now held out; unless the data has a separate test set, "
+                f"set problem.data_seed = {earlier_seed}"
             )
         elif isinstance(problem, SampleData):
             earlier_split = SampleData(held_out=tables["problem"].get("held_out"))
-            held_out = earlier_split.held_out_fraction
-            if held_out < problem.held_out_fraction:
-                fix = f"set problem.held_out = {held_out}"
-                yield f"{run} trained on samples that are now held out; {fix}"
+            earlier_fraction = earlier_split.held_out_fraction
+            if earlier_fraction < problem.held_out_fraction:
+                fix = f"set problem.held_out = {earlier_fraction}"
+                yield f"{prefix} trained on samples that are now held out; {fix}"
 
 
 def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[str]:
@@ -110,9 +110,7 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
         difference = f"the columns {join_names(saved.columns)}, in this order"
     elif saved.class_values.tolist() != encoding.class_values.tolist():
         difference = f"the classes {join_names(saved.classes or ['none'])}, in this order"
-    elif _scales_differ(saved.scales, encoding.scales) or _scales_differ(
-        saved.label_scale, encoding.label_scale
-    ):
+    elif _any_scales_differ(saved, encoding):
         difference = "different means and standard deviations"
     else:
         return []
@@ -122,11 +120,17 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     ]
 
 
+def _any_scales_differ(saved: Encoding, current: Encoding) -> bool:
+    if _scales_differ(saved.scales, current.scales):
+        return True
+    return _scales_differ(saved.label_scale, current.label_scale)
+
+
 def _scales_differ(saved: Scales | None, current: Scales | None) -> bool:
     """Return True if a mean or a standard deviation has shifted by more than `_MAX_SHIFT`."""
     if saved is None and current is None:
         return False
     if saved is None or current is None or len(saved.means) != len(current.means):
         return True
-    shifts = np.abs(np.subtract(saved, current))
+    shifts = np.abs(np.subtract(saved, current))  # one row of means, and one of deviations
     return bool((shifts > _MAX_SHIFT * saved.deviations).any())

@@ -24,8 +24,8 @@ _MAX_ACCURACY_GAP = 0.1
 _MIN_MULTIPLE_OF_CHANCE = 1.1
 # The highest loss during a run, as a multiple of the initial loss.
 _MAX_LOSS_PEAK = 3
-# How far the loss may rise again after its minimum. This is a fraction of the minimum itself, or of
-# the drop from the initial loss to the minimum, whichever is larger.
+# How far the loss may rise again after its minimum, as a fraction of
+# max(minimum, initial loss − minimum).
 _MAX_LOSS_REBOUND = 0.25
 # The highest share of triggered samples that may get a backdoor's target class.
 _MAX_ATTACK_SUCCESS_RATE = 0.5
@@ -34,9 +34,9 @@ _MAX_ATTACK_SUCCESS_RATE = 0.5
 def summarize(
     run: LoadedRun, method: Method, state: ServerState, initial: Metrics, totals: Totals
 ) -> dict[str, Any]:
-    """The keys of summary.json that depend on neither the engine nor an optional feature.
+    """Return the contents of summary.json, to which the engine and the features add their keys.
 
-    `initial` holds the metrics of x_0, and is empty if the server cannot evaluate models.
+    `initial` holds the metrics of the initial model. It is empty if the server cannot evaluate.
     """
     experiment = run.experiment
     result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
@@ -46,16 +46,19 @@ def summarize(
     if method.state.is_stateful:
         result["memory"] = _state_size(method)
     # These are the configured Byzantine devices. The server cannot know which really attacked.
-    if not experiment.devices.redraw:
+    has_fixed_attackers = not experiment.devices.redraw
+    if has_fixed_attackers:
         result["configured_byzantine"] = sorted(experiment.byzantine)
     if totals.skipped:
         result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
-    if totals.warm_up:
-        result["skipped"]["warm_up"] = totals.warm_up
+        if totals.warm_up:  # warm-up rounds are among the skipped rounds
+            result["skipped"]["warm_up"] = totals.warm_up
     result.update(_device_summary(method, totals))
 
-    # With redrawn tasks, other devices also train on a straggler's data, so no warning is needed.
-    if getattr(experiment.coding, "tasks", None) != "redrawn":
+    # Some codings assign the data to the devices anew in every round. Other devices then also train
+    # on a straggler's data, so no warning is needed.
+    data_assignment = getattr(experiment.coding, "tasks", None)  # not every coding has this setting
+    if data_assignment != "redrawn":
         warnings = _staleness_warnings(totals, experiment.devices)
         if warnings:
             result["warnings"] = warnings + result.get("warnings", [])
@@ -78,8 +81,9 @@ def _model_summary(
     if "loss" in initial:  # a user's evaluation function need not return one
         final = totals.metrics or initial
         result["loss"] = {"initial": initial["loss"], "final": final.get("loss")}
-    if totals.evaluated < state.round:  # the run ended between two evaluations
-        result["evaluated"] = totals.evaluated
+    last_evaluated_round = totals.evaluated
+    if last_evaluated_round < state.round:  # the run ended between two evaluations
+        result["evaluated"] = last_evaluated_round
     elif state.round >= run.experiment.rounds or totals.stopped_early:
         result.update(_diagnose(run.with_buffers(state.buffers), state.model, initial, totals))
     return result
@@ -87,10 +91,14 @@ def _model_summary(
 
 def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
     """Return the summary's keys about individual devices, leaving out the empty ones."""
-    lost = [] if method.state.is_recoverable else totals.recovered
+    # `totals.recovered` counts how often each device asked the server for its state. That state is
+    # lost for good if the method does not let the server restore it.
+    loss_counts = [] if method.state.is_recoverable else totals.recovered
     optional = {
-        "lost_states": {str(device): times for device, times in enumerate(lost) if times},
+        "lost_states": {str(device): count for device, count in enumerate(loss_counts) if count},
+        # The unverified statements of each device about itself.
         "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
+        # The combined metrics that the devices computed on their own held-out samples.
         "sites": totals.sites,
         "mismatched_builds": dict(totals.mismatched_builds),
     }
@@ -101,35 +109,39 @@ def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
 
 
 def _state_size(method: Method) -> dict[str, Any]:
-    """The memory of the per-device states: on the server for all devices, and on one device."""
-    server_vectors = method.estimator.state_size.server
-    device_vectors = method.state.vector_count
+    """Return the size of the per-device states, on the server and on a device.
+
+    Both "vectors" entries are counts per device. The server's "bytes" is the total for all devices.
+    """
+    server_vector_count = method.estimator.state_size.server
+    device_vector_count = method.state.vector_count
     vector_bytes = method.dtype.itemsize * method.width
-    server_bytes = method.device_count * server_vectors * vector_bytes
+    server_bytes = method.device_count * server_vector_count * vector_bytes
     return {
-        "server": {"vectors": server_vectors, "bytes": server_bytes},
-        "device": {"vectors": device_vectors, "bytes": device_vectors * vector_bytes},
+        "server": {"vectors": server_vector_count, "bytes": server_bytes},
+        "device": {"vectors": device_vector_count, "bytes": device_vector_count * vector_bytes},
     }
 
 
 def _diagnose(run: LoadedRun, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
     """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
     final = totals.metrics
-    start = initial.get("loss")
-    end = final.get("loss")
-    if start is None or end is None:
+    initial_loss = initial.get("loss")
+    final_loss = final.get("loss")
+    if initial_loss is None or final_loss is None:
         return {}
 
     recall = _recall(run, model)
     warnings = []
-    if end > start:
-        warnings.append(f"the loss rose from {start:.3g} to {end:.3g}: {_remedies(run)}")
-    elif end == start:
+    if final_loss > initial_loss:
+        rise = f"the loss rose from {initial_loss:.3g} to {final_loss:.3g}"
+        warnings.append(f"{rise}: {_describe_remedies(run)}")
+    elif final_loss == initial_loss:
         warnings.append("the loss has not changed: the model has learned nothing")
     else:
-        instability = _unsteady_loss(start, end, totals)
+        instability = _describe_instability(initial_loss, final_loss, totals)
         if instability:
-            warnings.append(f"{instability}: {_remedies(run)}")
+            warnings.append(f"{instability}: {_describe_remedies(run)}")
         r2 = final.get("r2")
         if r2 is not None and r2 <= 0:
             warnings.append("R² is not above 0: the model is no better than predicting the mean")
@@ -148,15 +160,18 @@ def _diagnose(run: LoadedRun, model: Vector, initial: Metrics, totals: Totals) -
     return result
 
 
-def _unsteady_loss(start: float, end: float, totals: Totals) -> str:
+def _describe_instability(initial_loss: float, final_loss: float, totals: Totals) -> str:
     """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
-    lowest, highest = totals.loss_range or (end, end)
+    lowest, highest = totals.loss_range or (final_loss, final_loss)
     if lowest < 0:  # the thresholds are multiples of the loss, so they require a positive loss
         return ""
-    if highest > _MAX_LOSS_PEAK * start:
-        return f"the loss exploded from {start:.3g} to {highest:.3g} before it fell to {end:.3g}"
-    if end - lowest > _MAX_LOSS_REBOUND * max(lowest, start - lowest):
-        return f"the loss fell to {lowest:.3g}, but rose again to {end:.3g}"
+    if highest > _MAX_LOSS_PEAK * initial_loss:
+        return (
+            f"the loss exploded from {initial_loss:.3g} to {highest:.3g} "
+            f"before it fell to {final_loss:.3g}"
+        )
+    if final_loss - lowest > _MAX_LOSS_REBOUND * max(lowest, initial_loss - lowest):
+        return f"the loss fell to {lowest:.3g}, but rose again to {final_loss:.3g}"
     return ""
 
 
@@ -179,7 +194,7 @@ def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics
     classes = encoding.classes or ()
     accuracy = final.get("accuracy") or 0
     balanced = sum(recall.values()) / len(recall)
-    missed = join_names([name for name, share in recall.items() if share == 0])
+    missed_classes = [name for name, share in recall.items() if share == 0]
 
     if accuracy - balanced > _MAX_ACCURACY_GAP:
         worst = min(recall, key=lambda name: recall[name])
@@ -190,17 +205,18 @@ def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics
             f"the accuracy mostly reflects the frequent classes; recall is {recall[worst]:.0%} "
             f"for class {worst}: {remedy}"
         )
-    elif missed:
-        yield f"recall is 0 for class {missed}"
+    elif missed_classes:
+        yield f"recall is 0 for class {join_names(missed_classes)}"
     elif balanced < _MIN_MULTIPLE_OF_CHANCE / len(classes):
         yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
 
-    untested = join_names([name for name in classes if name not in recall])
-    if untested:
-        yield f"class {untested} has no held-out samples, so the metrics do not cover it"
+    untested_classes = [name for name in classes if name not in recall]
+    if untested_classes:
+        names = join_names(untested_classes)
+        yield f"class {names} has no held-out samples, so the metrics do not cover it"
 
 
-def _remedies(run: LoadedRun) -> str:
+def _describe_remedies(run: LoadedRun) -> str:
     """Suggest changes for a run whose loss has risen."""
     experiment = run.experiment
     data = run.data
@@ -218,20 +234,24 @@ def _remedies(run: LoadedRun) -> str:
 
 
 def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
-    """Warn about stragglers whose updates were used in fewer than half of the server's steps."""
-    rarely_used = totals.rarely_counted()
-    needed = totals.needed_staleness
+    """Warn about stragglers whose updates counted in fewer than half of the server's steps."""
+    rarely_counted = totals.rarely_counted()
+    # For each device, the `max_staleness` that would have kept its updates from expiring.
+    needed_staleness = totals.needed_staleness
     warnings = []
 
-    stale = [device for device in rarely_used if needed[device] > devices.max_staleness]
+    stale = [
+        device for device in rarely_counted if needed_staleness[device] > devices.max_staleness
+    ]
     if stale:
-        advice = staleness_advice(max(needed[i] for i in stale), devices.max_staleness)
+        advice = staleness_advice(max(needed_staleness[i] for i in stale), devices.max_staleness)
         warnings.append(f"{_describe_usage(stale, totals)}: {advice}")
 
     silent = []
-    for device in rarely_used:
-        has_not_replied = totals.replies["missing"][device] > 0 or device in totals.pending
-        if has_not_replied and needed[device] == 0:
+    for device in rarely_counted:
+        is_awaited = totals.replies["missing"][device] > 0 or device in totals.pending
+        has_delayed_reply = needed_staleness[device] > 0
+        if is_awaited and not has_delayed_reply:
             silent.append(device)
     # This warning is only for simulated time. On a real network, the server logs missing replies.
     if silent and totals.simulated_seconds is not None:
@@ -248,8 +268,8 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
 
 def _describe_usage(devices: list[int], totals: Totals) -> str:
     """Describe in how many rounds the updates of these devices were used."""
-    most = max(totals.counted[i] for i in devices)
+    highest_count = max(totals.counted[i] for i in devices)
     steps = totals.rounds - totals.skipped
     if len(devices) == 1:
-        return f"device {devices[0]} counted in {most} of {steps} rounds"
-    return f"devices {format_ids(devices)} counted in at most {most} of {steps} rounds"
+        return f"device {devices[0]} counted in {highest_count} of {steps} rounds"
+    return f"devices {format_ids(devices)} counted in at most {highest_count} of {steps} rounds"

@@ -1,4 +1,7 @@
-"""Warnings about settings that are valid, but are known to train poorly or have no effect."""
+"""Warnings about settings that are valid, but are known to train poorly or have no effect.
+
+Throughout, f is the number of Byzantine devices that the aggregator tolerates in a round.
+"""
 
 from collections.abc import Iterator
 
@@ -51,6 +54,7 @@ def _split_warnings(problem: object) -> Iterator[str]:
         return  # a custom split may use any key
 
     defaults = SampleData()
+    # The split that each key applies to. None means that it applies to every split.
     required_splits = {"alpha": "dirichlet", "similarity": "similarity", "data_seed": None}
     for key, split in required_splits.items():
         if getattr(problem, key) == getattr(defaults, key):
@@ -96,15 +100,15 @@ def _silence_warnings(experiment: Experiment) -> Iterator[str]:
     if f == 0 or devices.missing == "fault":
         return
 
-    honest = devices.aggregated - f
-    lacks_majority = honest <= 2 * f
-    shortfall = experiment.aggregator.shortfall(honest, f)
+    honest_count = devices.aggregated - f
+    lacks_majority = honest_count <= 2 * f
+    shortfall = experiment.aggregator.shortfall(honest_count, f)
     if devices.max_staleness:
         if lacks_majority or shortfall:
             yield (
                 f"[devices] max_staleness: {f} attackers can stop the run by not replying, because "
-                f"the other {honest} updates are too few for the aggregator; add devices, or lower "
-                "devices.tolerate"
+                f"the other {honest_count} updates are too few for the aggregator; add devices, "
+                "or lower devices.tolerate"
             )
         return
     if devices.count <= 3 * devices.tolerated:
@@ -117,11 +121,11 @@ def _silence_warnings(experiment: Experiment) -> Iterator[str]:
             "exceeds three times the f per round"
         )
     elif shortfall:
-        more = "add devices" if devices.per_round is None else "increase devices.per_round"
+        remedy = "add devices" if devices.per_round is None else "increase devices.per_round"
         yield (
             f"[aggregator] f = {f} attackers can stall the run by not replying, because the other "
-            f"{honest} updates are too few ({shortfall}); {more}, or choose an aggregator that "
-            "needs fewer updates, such as trimmed-mean"
+            f"{honest_count} updates are too few ({shortfall}); {remedy}, or choose an "
+            "aggregator that needs fewer updates, such as trimmed-mean"
         )
 
 
@@ -145,10 +149,10 @@ def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
     The aggregator is tested on identical gradients with an independent mask per device.
     """
     experiment = prepared.experiment
-    first = chain_stages(experiment.compressor)[0]
+    first_stage = chain_stages(experiment.compressor)[0]
     estimator = experiment.estimator
     kind = AGGREGATORS.kind_of(experiment.aggregator.rule)
-    if not isinstance(first, RandomSparsification) or mask_scope(first) == "round":
+    if not isinstance(first_stage, RandomSparsification) or mask_scope(first_stage) == "round":
         return
     if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
@@ -157,7 +161,7 @@ def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
     f = experiment.devices.tolerated_per_round
     rng = server_generator(0, RandomStream.DATA)
     width = prepared.method.width
-    density = first.kept_count(width) / width
+    density = first_stage.kept_count(width) / width
     vectors = (rng.random((n, _TEST_WIDTH)) < density).astype(np.float64)
     vectors[0, 0] = 1  # at least one coordinate is sent
     aggregate = experiment.aggregator(vectors, Context(f, rng, tuple(range(n))))
@@ -166,8 +170,8 @@ def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
     share = np.count_nonzero(aggregate) / sent_coordinates
     if share < _MIN_SURVIVING_SHARE:
         yield (
-            f"[compressor] keep = {first.keep}: on average {n * density:.2g} of {n} devices send "
-            f"each coordinate, so {kind} discards {1 - share:.0%} of the coordinates as outliers; "
-            'increase keep, set compressor.index = "common", or set aggregator.before = '
-            '[{ kind = "nnm" }], which weakens the defense against backdoors'
+            f"[compressor] keep = {first_stage.keep}: on average {n * density:.2g} of {n} "
+            f"devices send each coordinate, so {kind} discards {1 - share:.0%} of the coordinates "
+            'as outliers; increase keep, set compressor.index = "common", or set '
+            'aggregator.before = [{ kind = "nnm" }], which weakens the defense against backdoors'
         )

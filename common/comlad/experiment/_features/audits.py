@@ -30,6 +30,8 @@ from comlad.runs import Totals
 
 
 class Audits(Feature):
+    """The server recomputes sampled updates, and excludes the devices whose updates differ."""
+
     @property
     def settings(self) -> Audit:
         return cast("Audit", self.experiment.audit)
@@ -51,11 +53,15 @@ class Audits(Feature):
     def method_warnings(self, method: Method) -> Iterator[str]:
         experiment = self.experiment
         aggregator = self.experiment.aggregator
-        clips = any(
+        has_clipping = any(
             isinstance(step, AdaptiveRobustClipping | Clipping) for step in aggregator.before
         )
-        decodes = isinstance(experiment.coding, DecodableCoding)
-        if isinstance(aggregator.rule, Mean | MeanOfSenders) and not clips and not decodes:
+        has_decoder = isinstance(experiment.coding, DecodableCoding)
+        if (
+            isinstance(aggregator.rule, Mean | MeanOfSenders)
+            and not has_clipping
+            and not has_decoder
+        ):
             yield (
                 "[audit] with an unclipped mean: one update with a large norm can ruin the model "
                 'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
@@ -82,17 +88,17 @@ class Audits(Feature):
         """Warn if the device states that audits need are larger than all updates together."""
         rounds = self.experiment.rounds
         participants = self.experiment.devices.participants
-        vectors = method.state.vector_count - len(self.experiment.estimator.replicated)
-        state_bytes = vectors * method.width * method.dtype.itemsize
-        audits = self.settings.expected_count(rounds, participants)
-        audit_bytes = audits * state_bytes
+        vector_count = method.state.vector_count - len(self.experiment.estimator.replicated)
+        state_bytes = vector_count * method.width * method.dtype.itemsize
+        audit_count = self.settings.expected_count(rounds, participants)
+        audit_bytes = audit_count * state_bytes
         update_bytes = rounds * participants * method.max_payload_bytes
         if audit_bytes > update_bytes:
             yield (
                 f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
-                f"{audits:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much as all "
-                "updates; on slow links, reduce per_round, alert and closing, or use a robust "
-                "aggregator instead"
+                f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
+                "as all updates; on slow links, reduce per_round, alert and closing, or use a "
+                "robust aggregator instead"
             )
 
     def adapt(self, method: Method) -> Method:

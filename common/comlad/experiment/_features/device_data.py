@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -30,7 +30,8 @@ from comlad.rounds import Secrets
 class DeviceData(Feature):
     def check(self) -> None:
         problem = self.experiment.problem
-        if getattr(type(problem), "load", None) is not SampleData.load:
+        overrides_load = getattr(type(problem), "load", None) is not SampleData.load
+        if overrides_load:
             message = (
                 f'[problem] {type(problem).__name__} overrides load, which data = "devices" never '
                 "calls; override preprocessed instead"
@@ -56,7 +57,10 @@ class DeviceData(Feature):
 class HeldOutEvaluator:
     """A `SiteEvaluator` that measures models on the samples that devices hold out.
 
-    `held_out` maps device ids to their samples. Only every `every`-th round is evaluated.
+    Args:
+        problem: A problem with data = "devices".
+        held_out: The held-out samples of each device, by device ID.
+        every: The number of rounds from one evaluation to the next.
     """
 
     def __init__(self, problem: Problem, held_out: Mapping[int, Arrays], every: int) -> None:
@@ -95,27 +99,35 @@ def load_data(experiment: Experiment) -> tuple[Problem, Data, Data]:
     """Load the data that the server has.
 
     Returns:
-        The problem, with any feature scales that are now known; the run's data; and the data from
-            which the server builds its objective. The last two differ only if devices hold their
-            own data, in which case the server's objective is built from the test set.
+        The problem, with any feature scales that are now known.
+        The run's data.
+        The data from which the server builds its objective. If the devices hold their own data,
+            this is the test set. Otherwise it is the run's data.
     """
     problem = experiment.problem
-    count = experiment.devices.count
+    device_count = experiment.devices.count
     if not is_on_devices(problem):
         data = experiment.load_data()
         return problem, data, data
 
-    completed, data, server_data = _load_test(problem, count)
-    if experiment.start_from is not None and columns_without_scales(
-        completed
-    ):  # reuse that run's scales
-        earlier = start_tables(experiment.start_from).get("problem", {})
-        completed, data, server_data = _load_test(with_scales_of(completed, earlier), count)
-    return cast("Problem", completed), data, server_data
+    loaded = _load_test_set(problem, device_count)
+    if experiment.start_from is not None and columns_without_scales(loaded.problem):
+        # Reuse the scales of the run that saved the initial model.
+        earlier_table = start_tables(experiment.start_from).get("problem", {})
+        scaled_problem = with_scales_of(loaded.problem, earlier_table)
+        loaded = _load_test_set(scaled_problem, device_count)
+    return cast("Problem", loaded.problem), loaded.run_data, loaded.server_data
 
 
-def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]:
-    """Like `load_data`, for a server that has at most a test set."""
+class _LoadedTestSet(NamedTuple):
+    """The results of `load_data` for a server that has at most a test set."""
+
+    problem: SampleData
+    run_data: Data
+    server_data: Data
+
+
+def _load_test_set(problem: SampleData, device_count: int) -> _LoadedTestSet:
     problem, samples, warnings = read_test_samples(problem)
     if samples is not None and problem.standardize == "test" and columns_without_scales(problem):
         problem, scale_warnings = with_test_scales(problem, samples)
@@ -124,7 +136,8 @@ def _load_test(problem: SampleData, count: int) -> tuple[SampleData, Data, Data]
     encoding = described_encoding(problem)
     test = {} if samples is None else problem.encoded(encoding, samples.features, samples.labels)
     data = Data(train={}, held_out=test, encoding=encoding, warnings=warnings)
-    return problem, data, evaluation_data(problem, encoding, test, count)
+    server_data = evaluation_data(problem, encoding, test, device_count)
+    return _LoadedTestSet(problem, run_data=data, server_data=server_data)
 
 
 def secrets_of(experiment: Experiment) -> Secrets:
