@@ -21,7 +21,14 @@ _LOG_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 async def start(
     command: list[str], *, stdout: int, cwd: str | None, variables: Mapping[str, str]
 ) -> Process:
-    """Start a process with additional environment variables, and with a pipe as its stderr."""
+    """Start a process in a new session, with a pipe as its stderr.
+
+    Args:
+        command: The program and its arguments.
+        stdout: A file descriptor, `PIPE` or `DEVNULL`.
+        cwd: The working directory, or None for the current one.
+        variables: Additional environment variables.
+    """
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=DEVNULL,
@@ -41,9 +48,11 @@ async def wait_for_failure(
     Its stderr is forwarded, except for the last line of a failed process, which becomes the reason.
 
     Args:
+        process: A process from `start`.
         name: How messages refer to the process, such as "device 3".
         program: The name with which the process prefixes its own errors.
-        has_script: Whether a training script also writes to this stderr.
+        has_script: Whether a training script also writes to this stderr. If so, only a line with
+            the `program` prefix can become the reason.
     """
     last_line = await _forward_stderr(process, name=name, program=program, has_script=has_script)
     status = await process.wait()
@@ -55,13 +64,14 @@ async def wait_for_failure(
         return f"{name} failed: killed by {_signal_name(-status)}"
 
     reason = last_line.removeprefix(f"{program}: ") or f"exit status {status}"
+    # If a user's attack fails, the message of the attacker program already names the device.
     if program == "comlad-byzantine" and status == ATTACK_FAILED:
-        return reason  # it already names the device
+        return reason
     return f"{name} failed: {reason}"
 
 
 async def stop(processes: list[Process], first_signal: signal.Signals = signal.SIGTERM) -> None:
-    """Signal processes and their children, and kill any that still run after `_GRACE_S`."""
+    """Send a signal to each process's group, and kill the group after `_GRACE_S` if necessary."""
     running = [process for process in processes if process.returncode is None]
     if not running:
         return
@@ -77,7 +87,10 @@ async def stop(processes: list[Process], first_signal: signal.Signals = signal.S
 
 
 async def kill_orphans(process: Process) -> None:
-    """Kill the children that outlive a process, since they keep its stderr open."""
+    """Wait until a process has exited, wait `_GRACE_S` longer, and kill its remaining children.
+
+    Such children would keep the stderr of the process open.
+    """
     # Poll, because `process.wait()` would also wait until the children have closed the pipe.
     while process.returncode is None:
         await asyncio.sleep(1)
@@ -88,27 +101,31 @@ async def kill_orphans(process: Process) -> None:
 async def _forward_stderr(process: Process, *, name: str, program: str, has_script: bool) -> str:
     """Print the stderr of a process until the pipe closes.
 
-    A line that may be an error message is held back until the next line arrives. If no further line
-    arrives, it is returned instead of printed. Otherwise the result is empty.
+    A line that may be an error message is held back until the next line arrives.
+
+    Returns:
+        The last line if it was held back, and therefore not printed. Otherwise the empty string.
     """
     assert process.stderr is not None
     held_back = ""
     while not process.stderr.at_eof():
-        with suppress(ValueError):  # the line is longer than the stream's buffer
+        try:
             data = await process.stderr.readline()
-            line = data.decode(errors="replace").rstrip()
-            if not line:
-                continue
+        except ValueError:  # the line is longer than the stream's buffer, and is dropped
+            continue
+        line = data.decode(errors="replace").rstrip()
+        if not line:
+            continue
 
-            if held_back:
-                print(held_back, file=sys.stderr)
-                held_back = ""
-            if _LOG_LINE.match(line):
-                print(f"{name}: {line}", file=sys.stderr)
-            elif has_script and not line.startswith(f"{program}: "):  # the script's output
-                print(line, file=sys.stderr)
-            else:
-                held_back = line
+        if held_back:
+            print(held_back, file=sys.stderr)
+            held_back = ""
+        if _LOG_LINE.match(line):
+            print(f"{name}: {line}", file=sys.stderr)
+        elif has_script and not line.startswith(f"{program}: "):  # the script's output
+            print(line, file=sys.stderr)
+        else:
+            held_back = line
     return held_back
 
 

@@ -63,11 +63,11 @@ def hosts(network: Emulator, tmp_path: Path) -> Iterator[list[Host]]:
     """Those of the table, and last the server's."""
     with ExitStack() as stack:
         hosts = [
-            Host(stack, each, tmp_path / f"host-{i}") for i, each in enumerate(network.devices)
+            Host(stack, each, tmp_path / f"host-{i}") for i, each in enumerate(network.device_pids)
         ]
-        server = Host(stack, network.server, tmp_path / "server")
+        server = Host(stack, network.server_pid, tmp_path / "server")
         # The server's host drops packets for other addresses.
-        run_ip(network.devices[0], [f"route add default via {network.server_host(0)}"])
+        run_ip(network.device_pids[0], [f"route add default via {network.server_host(0)}"])
         server.start_mdns("server")
         hosts[1].start_mdns("device")
         record = f"--host-record=server.test,{network.server_host(2)}"

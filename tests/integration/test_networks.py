@@ -77,7 +77,7 @@ def in_namespaces(prepared: PreparedRun, out: Path, per_process: int = 1, **rate
     with emulate(rates, honest + byzantine) as network:
         work = run_processes(prepared, out, per_process, network=network)
         summary = asyncio.run(work)
-        return Run(prepared, summary, read_rounds(out), counters(network.server))
+        return Run(prepared, summary, read_rounds(out), counters(network.server_pid))
 
 
 @pytest.fixture(scope="module")
@@ -302,7 +302,7 @@ from comlad_deploy.emulation import emulate
 with emulate({"uplink": "10mbit"}, 2) as network:
     device = network.on_device(0, ["sh", "-c", "echo; exec sleep 1000"])
     subprocess.Popen(device, stdout=subprocess.PIPE, start_new_session=True).stdout.readline()
-    print(network.server, *network.devices, flush=True)
+    print(network.server_pid, *network.device_pids, flush=True)
     {end}
 """
 

@@ -1,4 +1,8 @@
-"""Create the namespaces and links of an emulated network, and control its relay process."""
+"""Create the namespaces and links of an emulated network, and control its relay process.
+
+All packets between the server and the devices pass through the *relay* (_relay.py), which delays,
+drops or forwards them as the [network] table prescribes.
+"""
 
 import subprocess
 import sys
@@ -29,22 +33,22 @@ class Emulator:
     `emulate`.
 
     Attributes:
-        server: The PID of the holder process that keeps the server's namespace alive.
-        devices: The PID of the holder process of each device namespace.
+        server_pid: The PID of the holder process that keeps the server's namespace alive.
+        device_pids: The PID of the holder process of each device namespace.
     """
 
-    server: int
-    devices: tuple[int, ...]
+    server_pid: int
+    device_pids: tuple[int, ...]
     _relay: Connection
 
     def on_server(self, command: list[str]) -> list[str]:
         """Wrap a command so that it runs in the server's namespace."""
-        # Without the variable, the server warns that it ignores [network].
-        return command_in(self.server, ["env", "COMLAD_EMULATED=1", *command])
+        # Unless COMLAD_EMULATED is set, the server warns that it ignores [network].
+        return command_in(self.server_pid, ["env", "COMLAD_EMULATED=1", *command])
 
     def on_device(self, index: int, command: list[str]) -> list[str]:
         """Wrap a command so that it runs in the namespace of a device process."""
-        return command_in(self.devices[index], command)
+        return command_in(self.device_pids[index], command)
 
     def server_host(self, index: int) -> str:
         """The server's IP address on the link of a device process."""
@@ -74,10 +78,14 @@ class Emulator:
         """Raise ComladError if the relay has failed."""
         # The relay never sends unasked, so the pipe is readable only if the relay has exited.
         if self._relay.poll():
-            self.measure()
+            self.measure()  # any request to the exited relay raises the error
 
     def _call(self, *request: Any) -> Any:
-        """Send a request to the relay process, and return its response."""
+        """Send a request to the relay process, and return its response.
+
+        The first request holds the arguments of the `Relay` constructor. Each later request holds
+        the name of a method, followed by its arguments.
+        """
         try:
             self._relay.send(request)
             return self._relay.recv()
@@ -96,26 +104,37 @@ def emulate(
     """Create a link for each device process. Leaving the block stops all processes on the links.
 
     Args:
+        network: The properties of the links, as a `Network` or as a [network] table.
         processes: The device IDs of each process, or the number of single-device processes.
         seed: The seed of the packet loss and of the devices' positions in their traces.
         lock_congestion: Whether to prevent sockets from switching to a TCP congestion control
             algorithm other than `network.congestion`.
 
+    Yields:
+        The running network.
+
     Raises:
-        ConfigError: A trace cannot be read, or this machine cannot emulate links.
+        ConfigError: A setting is invalid, a process has devices from different [network] groups, a
+            trace cannot be read, or this machine cannot emulate links.
     """
     if isinstance(processes, int):
         processes = [[device] for device in range(processes)]
-    limit = f"must be from 1 to {_MAX_LINKS}"
+    requirement = f"must be from 1 to {_MAX_LINKS}"
     link_count = len(processes)
-    require(1 <= link_count <= _MAX_LINKS, "the number of device processes", link_count, limit)
+    require(
+        1 <= link_count <= _MAX_LINKS, "the number of device processes", link_count, requirement
+    )
 
     device_count = max(max(process) for process in processes) + 1
     with error_context("[network]"):
         if not isinstance(network, Network):
             network = Network.from_table(network)
         network.check(device_count)
-    has_one_group_per_process = len(network.split(processes)) == len(processes)
+
+    # A group is a set of devices with the same link settings. `split` divides each process that has
+    # devices from several groups.
+    parts = network.split(processes)
+    has_one_group_per_process = len(parts) == len(processes)
     require(
         has_one_group_per_process,
         "processes",
@@ -126,11 +145,19 @@ def emulate(
     check_requirements()
 
     with ExitStack() as stack:
+        # Each namespace is identified by the PID of the holder process that keeps it alive.
         relay_holder = stack.enter_context(create_namespace())
-        server = stack.enter_context(create_namespace(relay_holder))
-        devices = [stack.enter_context(create_namespace(relay_holder)) for _ in processes]
-        _connect(relay_holder, server, devices, congestion=network.congestion, lock=lock_congestion)
+        server_holder = stack.enter_context(create_namespace(relay_holder))
+        device_holders = [stack.enter_context(create_namespace(relay_holder)) for _ in processes]
+        _connect(
+            relay_holder,
+            server_holder,
+            device_holders,
+            congestion=network.congestion,
+            lock=lock_congestion,
+        )
 
+        # The pipe is duplex: the relay reads requests from its stdin, and also responds on it.
         control, relay_control = Pipe()
         with relay_control:
             command = command_in(
@@ -138,11 +165,14 @@ def emulate(
             )
             relay = subprocess.Popen(command, stdin=relay_control.fileno(), start_new_session=True)
             stack.enter_context(relay)
+        # Enter `control` last, so that it closes first. That stops the relay before Popen waits.
         stack.enter_context(control)
 
-        emulator = Emulator(server, tuple(devices), control)
+        emulator = Emulator(server_holder, tuple(device_holders), control)
+        # The devices of a process are in one group, so the first device's link stands for them all.
         process_links = [links[process[0]] for process in processes]
-        emulator._call(process_links, network.server_link(), seed)  # the arguments of `Relay`
+        relay_arguments = (process_links, network.server_link(), seed)
+        emulator._call(*relay_arguments)
         yield emulator
 
 
@@ -151,19 +181,23 @@ def _subnet(index: int) -> IPv4Address:
 
 
 def _connect(
-    relay_holder: int, server: int, devices: Sequence[int], congestion: str | None, lock: bool
+    relay_holder: int,
+    server_holder: int,
+    device_holders: Sequence[int],
+    congestion: str | None,
+    lock: bool,
 ) -> None:
     """Connect the namespaces of the server and of each device to the relay's namespace.
 
     Args:
         relay_holder: The holder PID of the relay's namespace.
-        server: The holder PID of the server's namespace.
-        devices: The holder PID of each device namespace.
+        server_holder: The holder PID of the server's namespace.
+        device_holders: The holder PID of each device namespace.
         congestion: The TCP congestion control algorithm, or None for the system's default.
         lock: Whether to prevent sockets from choosing a different algorithm.
     """
     veth_commands = []
-    interface_commands = {holder: ["link set lo up"] for holder in (server, *devices)}
+    interface_commands = {holder: ["link set lo up"] for holder in (server_holder, *device_holders)}
     route_commands: dict[int, list[str]] = {holder: [] for holder in interface_commands}
     algorithm = f"lock {congestion}" if lock else congestion
 
@@ -182,10 +216,14 @@ def _connect(
         # algorithm in every namespace.
         route_commands[holder].append(f"route replace {subnet}/30 dev {name} congctl {algorithm}")
 
-    for index, device in enumerate(devices):
+    # An interface in the server's namespace is named after the device that it leads to. A port of
+    # the relay is named after the namespace at the other end of its veth pair.
+    for index, device_holder in enumerate(device_holders):
         subnet = _subnet(index)
-        add_veth(server, name=f"device{index}", relay_port=f"server{index}", subnet=subnet, host=1)
-        add_veth(device, name="eth0", relay_port=f"device{index}", subnet=subnet, host=2)
+        add_veth(
+            server_holder, name=f"device{index}", relay_port=f"server{index}", subnet=subnet, host=1
+        )
+        add_veth(device_holder, name="eth0", relay_port=f"device{index}", subnet=subnet, host=2)
 
     run_ip(relay_holder, veth_commands)
     for holder, lines in interface_commands.items():
