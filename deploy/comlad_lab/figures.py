@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
 
 # Maps each protocol layer to the legend label and the color of the bytes that it adds.
-LAYERS = {
+PROTOCOL_LAYERS = {
     "payload": ("payload: values and indices", "#0072B2"),
     "message": ("message: protobuf fields", "#009E73"),
     "tcp": ("tcp: gRPC and HTTP/2", "#D55E00"),
@@ -40,17 +40,24 @@ _STYLE: Any = matplotlib.rc_params_from_file(
 # The character width and line height of a caption.
 _CHARACTER_WIDTH_INCHES = 0.066
 _LINE_HEIGHT_INCHES = 0.145
+# The title has a larger font, so a line fits only this fraction of a caption line's characters.
+_TITLE_LINE_FRACTION = 0.75
+
+_MIN_HEADING_WIDTH_INCHES = 6
+_MARGIN_INCHES = 0.12  # around a saved figure
+_CAPTION_GAP_INCHES = 0.12  # between the plot and the caption
+_TITLE_GAP_INCHES = 0.04  # between the caption and the title
 
 
 class StyledFigure(Figure):
     """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
 
     def savefig(self, fname: Any, **options: Any) -> None:
-        options = {"bbox_inches": "tight", "pad_inches": 0.12, **options}
+        options = {"bbox_inches": "tight", "pad_inches": _MARGIN_INCHES, **options}
         with matplotlib.rc_context(_STYLE):
             super().savefig(fname, **options)
 
-    def write(self, path: Path) -> None:
+    def save_reproducibly(self, path: Path) -> None:
         """Save the figure as a .png or .pdf file whose bytes do not depend on the date."""
         metadata = {"CreationDate": None} if path.suffix == ".pdf" else None
         self.savefig(path, metadata=metadata)
@@ -59,18 +66,19 @@ class StyledFigure(Figure):
     def add_heading(self, title: str, caption: str) -> None:
         """Write a title and a caption above everything that has been drawn."""
         box = self.get_tightbbox()  # in inches
-        characters_per_line = round(max(box.width, 6) / _CHARACTER_WIDTH_INCHES)
+        heading_inches = max(box.width, _MIN_HEADING_WIDTH_INCHES)
+        characters_per_line = round(heading_inches / _CHARACTER_WIDTH_INCHES)
         paragraphs = [
             fill(line, characters_per_line, break_on_hyphens=False) for line in caption.splitlines()
         ]
         wrapped_caption = "\n".join(paragraphs)
-        wrapped_title = fill(title, round(0.75 * characters_per_line))  # its font is larger
+        wrapped_title = fill(title, round(_TITLE_LINE_FRACTION * characters_per_line))
 
         # Position the texts in fractions of the figure, because cropping the figure when it is
         # saved would shift coordinates in inches.
         left = box.x0 / self.get_figwidth()
-        caption_bottom = (box.y1 + 0.12) / self.get_figheight()
-        caption_inches = 0.04 + _LINE_HEIGHT_INCHES * len(wrapped_caption.splitlines())
+        caption_bottom = (box.y1 + _CAPTION_GAP_INCHES) / self.get_figheight()
+        caption_inches = _TITLE_GAP_INCHES + _LINE_HEIGHT_INCHES * len(wrapped_caption.splitlines())
         title_bottom = caption_bottom + caption_inches / self.get_figheight()
 
         self.text(left, caption_bottom, wrapped_caption, va="bottom", fontsize=8.5, color="#555555")

@@ -1,4 +1,8 @@
-"""Compute the cells of a study's tables, format their numbers, and mark the best ones."""
+"""Compute the cells of a study's tables, format their numbers, and mark the best ones.
+
+A *variant* is one combination of labels on the study's axes, and has one run per seed. A *value* is
+the name of what a table shows: a metric, a total such as "seconds", or a FILE.py:FUNCTION.
+"""
 
 import math
 from collections.abc import Sequence
@@ -28,6 +32,8 @@ _MAX_DIGITS = 5
 _DIGITS_WITHOUT_ERROR = 4  # used if no cell has an error, for example with a single seed
 # With `relative_to`, the baseline is averaged over the rounds after this fraction of its run.
 _BASELINE_START = 0.8
+# Relative differences below this size are attributed to floating-point rounding.
+_ROUNDING_NOISE = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +156,7 @@ class Cells:
         self.target = self._common_target() if options.target == "common" else options.target
 
         axes = results.study.axes
-        self.rows, self.across = self._axes()
+        self.rows, self.across = self._choose_axes()
         self.columns = self.values if self.across is None else list(axes[self.across])
 
         self.table: dict[tuple[str, ...], dict[str, Cell]] = {}
@@ -182,11 +188,11 @@ class Cells:
         ]
 
         value = self.value_of(column)
-        shows_bytes_to_target = self.at in ("bytes", "traffic") and self._shows_cost_of_target(
-            value
-        )
+        is_progress_in_bytes = self.at in ("bytes", "traffic")
+        shows_bytes_to_target = is_progress_in_bytes and self._shows_cost_of_target(value)
         if value == "uplink_bytes" or shows_bytes_to_target:
-            number_format = _byte_format(min((mean for mean, _ in magnitudes), default=1.0))
+            smallest_mean = min((mean for mean, _ in magnitudes), default=1.0)
+            number_format = _byte_format(smallest_mean)
         elif self.is_percent(value):
             number_format = NumberFormat(decimals=1, scale=100)
         elif value in ACCURACIES and self.target is None:
@@ -207,7 +213,7 @@ class Cells:
 
     def largest_is_best(self, column: str) -> bool:
         value = self.value_of(column)
-        return not self._shows_cost_of_target(value) and self._prefers_large(value)
+        return not self._shows_cost_of_target(value) and self._is_higher_better(value)
 
     def measure(self, run: RunResult, value: str, target_offset: float = 0.0) -> float:
         """Return the number that one run contributes to a cell, or NaN if the run failed.
@@ -229,9 +235,10 @@ class Cells:
 
         if self.target is not None:
             target = self.target + target_offset
-            return run.reached(value, target, self.at, largest=self._prefers_large(value))
-        if self.options.last:
-            return float(run.values(value, start=1 - self.options.last).mean())
+            return run.reached(value, target, self.at, largest=self._is_higher_better(value))
+        final_fraction = self.options.last
+        if final_fraction > 0:
+            return float(run.values(value, start=1 - final_fraction).mean())
         return run.value(value, self.at, self.limit)
 
     def _shown_values(self) -> list[str]:
@@ -248,10 +255,13 @@ class Cells:
         for value in values:
             self.results.check_value("[table] value", value)
         if self.options.target is not None:
-            is_metric = self._is_metric(values[0])
-            hint = "target applies only to metrics"
             require(
-                is_metric, "[table] value", values[0], "must be a metric", hint, code="conflict"
+                self._is_metric(values[0]),
+                key="[table] value",
+                value=values[0],
+                requirement="must be a metric",
+                hint="target applies only to metrics",
+                code="conflict",
             )
         return values
 
@@ -260,7 +270,7 @@ class Cells:
         ends = []
         for run in self.results.finished:
             end = run.axis(self.at)[-1]
-            if self.at == "rounds":
+            if self.at == "rounds":  # rounds that only make up for an attack are not progress
                 end -= run.added_rounds
             ends.append(end)
         return min(ends, default=0.0)
@@ -275,7 +285,7 @@ class Cells:
             if curve:
                 curves.append(curve)
 
-        if self._prefers_large(metric):
+        if self._is_higher_better(metric):
             maxima = [max(curve) for curve in curves if max(curve) > curve[0]]
             return min(maxima, default=math.nan)
         minima = [min(curve) for curve in curves if min(curve) < curve[0]]
@@ -289,16 +299,16 @@ class Cells:
         """Return True if a value's cells show the cost of reaching the target."""
         return self.target is not None and self._is_metric(value)
 
-    def _prefers_large(self, value: str) -> bool:
+    def _is_higher_better(self, value: str) -> bool:
         if self.options.best is not None:
             return self.options.best == "largest"
         return value.removeprefix(SITE_PREFIX) in (*SCORES, "saving")
 
-    def _axes(self) -> tuple[list[str], str | None]:
+    def _choose_axes(self) -> tuple[list[str], str | None]:
         """The row axes and the column axis; the latter is None if each column shows a value."""
         options = self.options
-        reduced = (options.worst, options.mean)
-        axes = [axis for axis in self.results.study.axes if axis not in reduced]
+        reduced_axes = (options.worst, options.mean)
+        axes = [axis for axis in self.results.study.axes if axis not in reduced_axes]
 
         across = options.columns
         if across is None and len(self.values) == 1 and len(axes) > 1:
@@ -348,39 +358,39 @@ class Cells:
     def _measure_seeds(self, variant: tuple[str, ...], value: str) -> list[float]:
         """Return the value of a variant for each seed."""
         runs = self.results.runs[variant]
-        reference = self.options.relative_to
-        if reference is None or value not in self.results.metrics:
+        baseline_label = self.options.relative_to
+        if baseline_label is None or value not in self.results.metrics:
             return [self.measure(run, value) for run in runs]
 
-        # The baseline is the same variant, except that it has the reference label on that label's
-        # axis. Each run's target is relative to the final metric of the baseline with the same
-        # seed.
+        # The baseline differs from the variant on one axis, where it has the label `relative_to`.
         baseline = tuple(
-            reference if reference in axis_labels else label
+            baseline_label if baseline_label in axis_labels else label
             for label, axis_labels in zip(variant, self.results.study.axes.values(), strict=True)
         )
 
         def final_mean(run: RunResult) -> float:
             return float(run.values(value, start=_BASELINE_START).mean())
 
-        return [
-            self.measure(run, value, target_offset=measure(final_mean, baseline_run))
-            for run, baseline_run in zip(runs, self.results.runs[baseline], strict=True)
-        ]
+        # Each run's target is relative to the final metric of the baseline with the same seed.
+        measurements = []
+        for run, baseline_run in zip(runs, self.results.runs[baseline], strict=True):
+            baseline_final = measure(final_mean, baseline_run)
+            measurements.append(self.measure(run, value, target_offset=baseline_final))
+        return measurements
 
     def _mark_best(self, column: str) -> None:
         """Mark the best cells of a column, and those that are not significantly worse."""
-        finished = [row for row in self.table.values() if math.isfinite(row[column].mean)]
+        finished_rows = [row for row in self.table.values() if math.isfinite(row[column].mean)]
         means = [row[column].mean for row in self.table.values()]
-        if not finished:
+        if not finished_rows:
             return
-        are_all_tied = np.allclose(means, means[0], rtol=1e-9, atol=0)
+        are_all_tied = np.allclose(means, means[0], rtol=_ROUNDING_NOISE, atol=0)
         if are_all_tied:
             return
 
         choose = max if self.largest_is_best(column) else min
-        best = choose((row[column] for row in finished), key=lambda cell: cell.mean)
-        for row in finished:
+        best = choose((row[column] for row in finished_rows), key=lambda cell: cell.mean)
+        for row in finished_rows:
             cell = row[column]
             if math.isclose(cell.mean, best.mean):
                 row[column] = replace(cell, is_best=True)
@@ -392,7 +402,7 @@ def differ(a: Cell, b: Cell) -> bool:
     """Return True if a paired t-test over the seeds finds a significant difference."""
     differences = a.values - b.values
     scale = max(np.abs(a.values).max(), np.abs(b.values).max())
-    if np.ptp(differences) <= 1e-9 * scale:  # the t-test is undefined without variance
+    if np.ptp(differences) <= _ROUNDING_NOISE * scale:  # the t-test is undefined without variance
         return not math.isclose(a.mean, b.mean)
 
     from scipy.stats import ttest_1samp  # the import takes half a second
@@ -403,7 +413,7 @@ def differ(a: Cell, b: Cell) -> bool:
 def _byte_format(smallest: float) -> NumberFormat:
     """Return a format that shows the smallest byte count of a column with three digits."""
     fitting_units = [name for name, size in BYTE_UNITS.items() if size <= max(smallest, 1)]
-    unit = fitting_units[-1]
+    unit = fitting_units[-1]  # the units are in ascending order
     size = BYTE_UNITS[unit]
     decimals = 0 if unit == "B" else max(2 - _decimal_exponent(smallest / size), 0)
     return NumberFormat(decimals, scale=1 / size, unit=f" {unit}")
@@ -422,18 +432,18 @@ def _fitted_format(numbers: Sequence[tuple[float, float]]) -> NumberFormat:
 
     exponents = [_decimal_exponent(mean) for mean, _ in numbers]
     low, high = min(exponents), max(exponents)
+    # Use scientific notation for tiny or huge means, and for means that differ greatly in size.
     has_exponent = low < -3 or high > 4 or high - low > 3
 
     needed_digits = []
     for mean, error in numbers:
-        if 1e-9 * mean < error < math.inf:  # smaller errors are rounding noise
+        if _ROUNDING_NOISE * mean < error < math.inf:
             leading_exponent = _decimal_exponent(mean) if has_exponent else low
             needed_digits.append(1 + leading_exponent - _decimal_exponent(error))
-    digits = (
-        min(max(_MIN_DIGITS, *needed_digits), _MAX_DIGITS)
-        if needed_digits
-        else _DIGITS_WITHOUT_ERROR
-    )
+    if needed_digits:
+        digits = min(max(_MIN_DIGITS, *needed_digits), _MAX_DIGITS)
+    else:
+        digits = _DIGITS_WITHOUT_ERROR
 
     decimals = digits - 1 if has_exponent else max(digits - 1 - low, 0)
     return NumberFormat(decimals, has_exponent=has_exponent)

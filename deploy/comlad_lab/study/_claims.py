@@ -15,6 +15,8 @@ from comlad_lab.study._grid import StudyResults
 
 # If a claim has more comparisons than this, only the failing ones or the closest one are shown.
 _MAX_SHOWN_COMPARISONS = 3
+# A mean that is more than this many standard errors from its limit is unlikely to be noise.
+_CLEAR_MARGIN = 2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -22,7 +24,7 @@ class Comparison:
     """A named quantity whose mean over the seeds must be below a limit.
 
     Args:
-        what: The name of the quantity, such as "loss of LAD / loss of CWTM".
+        what: A description of the quantity, such as "loss of LAD / loss of CWTM".
         values: The quantity for each seed, of shape (seeds,).
         limit: The exclusive upper bound on the mean. The default suits ratios.
         reason: An explanation that the report shows if the comparison fails.
@@ -39,8 +41,9 @@ class Comparison:
             return float(np.mean(self.values))
 
     @property
-    def error(self) -> float:
+    def standard_error(self) -> float:
         """The standard error of the mean; NaN for a single seed."""
+        # Compute it with a table cell, so that claims and tables report the same number.
         return Cell(np.asarray(self.values)).error
 
     @property
@@ -48,17 +51,22 @@ class Comparison:
         return self.mean < self.limit
 
     @property
-    def distance(self) -> float:
-        """The margin to the limit in standard errors; negative if the mean exceeds the limit."""
-        if math.isfinite(self.mean) and self.error:
-            return (self.limit - self.mean) / self.error
+    def margin(self) -> float:
+        """The limit minus the mean, in standard errors.
+
+        The margin is infinite if the mean is not finite or if all seeds agree exactly. Otherwise it
+        is NaN for a single seed.
+        """
+        if math.isfinite(self.mean) and self.standard_error != 0:
+            return (self.limit - self.mean) / self.standard_error
         return math.inf if self.holds else -math.inf
 
     def __str__(self) -> str:
+        """The mean and its error, followed by the number of seeds that are below the limit."""
         limit = "" if self.limit == 1 else f", limit {self.limit:g}"
-        count = int((np.asarray(self.values) < self.limit).sum())
-        seeds = f"{count} of {len(self.values)} seeds{limit}"
-        return f"{self.what}: {with_error(self.mean, self.error)} ({seeds})"
+        seeds_below_limit = int((np.asarray(self.values) < self.limit).sum())
+        details = f"{seeds_below_limit} of {len(self.values)} seeds{limit}"
+        return f"{self.what}: {with_error(self.mean, self.standard_error)} ({details})"
 
 
 class Claim:
@@ -67,8 +75,8 @@ class Claim:
     Attributes:
         text: The statement, as the report prints it.
         comparisons: The comparisons that decide the claim.
-        earlier: Maps each round in the study's `claims_after` to whether the claim held at that
-            time.
+        earlier: Maps a number of rounds to whether the claim held after that many rounds. The
+            study's setting `claims_after` lists these numbers.
     """
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
@@ -84,15 +92,19 @@ class Claim:
     def is_clear(self) -> bool:
         """Whether the verdict is unlikely to be due to noise.
 
-        This is the case if the comparison with the smallest margin is more than two standard errors
-        away from its limit, in either direction.
+        A claim clearly holds if every margin is above two standard errors. It clearly fails if any
+        margin is below minus two.
         """
-        distance = min(comparison.distance for comparison in self.comparisons)
-        return abs(distance) > 2
+        smallest_margin = min(comparison.margin for comparison in self.comparisons)
+        return abs(smallest_margin) > _CLEAR_MARGIN
 
     @property
     def measured(self) -> str:
-        """The comparisons as text. A long list is cut to the failing ones, or the closest one."""
+        """The comparisons as text.
+
+        A long list is cut to the failing comparisons. If none fails, only the comparison with the
+        smallest difference between limit and mean is shown.
+        """
         count = len(self.comparisons)
         if count <= _MAX_SHOWN_COMPARISONS:
             return "; ".join(map(str, self.comparisons))
@@ -131,30 +143,33 @@ class Claim:
 
 
 def judge(results: StudyResults) -> list[Claim]:
-    """Evaluate the study's claims on the final results, and after each of `claims_after` rounds.
+    """Evaluate the study's claims on the final results.
+
+    The claims are also evaluated at the earlier rounds that the setting `claims_after` lists. The
+    study's claims function must return the same claims in the same order each time.
 
     Raises:
         ConfigError: The study's claims function raised an exception.
     """
-    function = results.study.claims
-    if function is None:
+    reference = results.study.claims
+    if reference is None:
         return []
 
-    claims = _call_claims_function(function, results)
+    claims = _call_claims_function(reference, results)
     for rounds in results.study.claims_after:
         if rounds < results.rounds:
-            earlier = _call_claims_function(function, results.until(rounds))
+            earlier = _call_claims_function(reference, results.until(rounds))
             for index, claim in enumerate(claims):
                 claim.earlier[rounds] = earlier[index].holds
     return claims
 
 
-def _call_claims_function(function: str, results: StudyResults) -> list[Claim]:
+def _call_claims_function(reference: str, results: StudyResults) -> list[Claim]:
     try:
-        with error_context(f"{function}:"), np.errstate(all="ignore"):  # losses may be infinite
-            return list(loaded_function(function)(results))
+        with error_context(f"{reference}:"), np.errstate(all="ignore"):  # losses may be infinite
+            return list(loaded_function(reference)(results))
     except ConfigError:
         raise
     except Exception as error:
-        message = f"{function} failed: {describe_exception(error)}"
+        message = f"{reference} failed: {describe_exception(error)}"
         raise ConfigError(message, key="claims", code="failed") from error

@@ -1,4 +1,7 @@
-"""The results of all runs of a study, indexed by the labels of its axes."""
+"""The results of all runs of a study, indexed by the labels of its axes.
+
+A *variant* is one combination of labels on the axes, and has one run per seed.
+"""
 
 import json
 import logging
@@ -114,11 +117,11 @@ class StudyResults:
         """The version of each library that computed the runs, such as "1.0 or 1.1" if mixed."""
         runs = [run for _, _, run in self.all_runs() if run.has_begun]
         names = dict.fromkeys(name for run in runs for name in run.versions)
-        joined = {}
+        descriptions = {}
         for name in names:
-            used = {run.versions.get(name, "unknown") for run in runs}
-            joined[name] = " or ".join(sorted(used))
-        return joined
+            distinct_versions = {run.versions.get(name, "unknown") for run in runs}
+            descriptions[name] = " or ".join(sorted(distinct_versions))
+        return descriptions
 
     def all_runs(self) -> Iterator[tuple[dict[str, str], int, RunResult]]:
         """Yield the labels by axis, the seed and the result of every run."""
@@ -128,26 +131,28 @@ class StudyResults:
 
     def log_warnings(self) -> None:
         """Log the warnings of one example run per variant, with the most widespread ones first."""
-        counts: Counter[str] = Counter()
-        examples: dict[str, str] = {}  # maps a warning to the name of one run that had it
+        run_counts: Counter[str] = Counter()
+        example_run_names: dict[str, str] = {}  # by the text of the warning
         for labels, runs in self.runs.items():
             run_by_seed = dict(zip(self.study.seeds, runs, strict=True))
             for run in runs:
-                counts.update(set(run.warnings))
+                run_counts.update(set(run.warnings))
             example_seed = max(run_by_seed, key=lambda seed: len(run_by_seed[seed].warnings))
             for text in run_by_seed[example_seed].warnings:
-                examples.setdefault(text, ", ".join([*labels, f"seed {example_seed}"]))
+                run_name = ", ".join([*labels, f"seed {example_seed}"])
+                example_run_names.setdefault(text, run_name)
 
-        total = len(self.runs) * len(self.study.seeds)
-        shown = sorted(examples, key=lambda text: -counts[text])[:_MAX_LOGGED_WARNINGS]
+        total_runs = len(self.runs) * len(self.study.seeds)
+        shown = sorted(example_run_names, key=lambda text: -run_counts[text])[:_MAX_LOGGED_WARNINGS]
         for text in shown:
-            frequency = f"{counts[text]} of {total} runs, such as " if counts[text] > 1 else ""
-            logger.warning("%s%s: %s", frequency, examples[text], text)
+            count = run_counts[text]
+            frequency = f"{count} of {total_runs} runs, such as " if count > 1 else ""
+            logger.warning("%s%s: %s", frequency, example_run_names[text], text)
 
-        omitted = len(counts) - len(shown)
-        if omitted:
-            noun = "warnings" if omitted > 1 else "warning"
-            logger.warning("results.json lists %d more %s", omitted, noun)
+        omitted_count = len(run_counts) - len(shown)
+        if omitted_count:
+            noun = "warnings" if omitted_count > 1 else "warning"
+            logger.warning("results.json lists %d more %s", omitted_count, noun)
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""
@@ -181,13 +186,13 @@ class StudyResults:
             require_known("axis", axis, axes)
             require_known(axis, label, axes[axis])
 
-        remaining = {axis: changes for axis, changes in axes.items() if axis not in labels}
+        remaining_axes = {axis: changes for axis, changes in axes.items() if axis not in labels}
         runs: dict[tuple[str, ...], list[RunResult]] = {}
         for variant, _, run in self.all_runs():
             if all(variant[axis] == label for axis, label in labels.items()):
-                remaining_labels = tuple(variant[axis] for axis in remaining)
+                remaining_labels = tuple(variant[axis] for axis in remaining_axes)
                 runs.setdefault(remaining_labels, []).append(run)
-        return StudyResults(replace(self.study, axes=remaining, tables=(), chosen={}), runs)
+        return StudyResults(replace(self.study, axes=remaining_axes, tables=(), chosen={}), runs)
 
     def until(self, rounds: float) -> "StudyResults":
         """The results as they were after a given number of rounds."""

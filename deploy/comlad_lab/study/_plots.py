@@ -14,7 +14,7 @@ from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.lines import Line2D
 
-from comlad_lab.figures import COLORS, LAYERS, ROUND_PARTS, StyledFigure, drawing
+from comlad_lab.figures import COLORS, PROTOCOL_LAYERS, ROUND_PARTS, StyledFigure, drawing
 from comlad_lab.study._cells import ACCURACIES, SCORES, Cell, Cells
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._result_tables import mean_parts, value_name
@@ -399,7 +399,7 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
         for axes, direction, verb in zip(panels, ("up", "down"), ("sent", "received"), strict=True):
             # Each layer's count includes the layers inside it, so only the difference is drawn.
             inner = np.zeros(len(bars))
-            for layer, (label, color) in LAYERS.items():
+            for layer, (label, color) in PROTOCOL_LAYERS.items():
                 if all(layer in run.bytes[direction] for run in results.finished):
                     outer = np.array([mean_bytes(runs, direction, layer) for runs in bars.values()])
                     drawn = axes.barh(

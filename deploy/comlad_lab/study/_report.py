@@ -89,9 +89,9 @@ class Report:
 
         for name in self.figures:
             figure = self.figure(name)
-            figure.write(out / f"{name}.png")
+            figure.save_reproducibly(out / f"{name}.png")
             if study.pdf:
-                figure.write(out / f"{name}.pdf")
+                figure.save_reproducibly(out / f"{name}.pdf")
         write_file(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:

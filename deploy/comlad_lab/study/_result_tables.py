@@ -11,7 +11,7 @@ from typing import Any
 from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.problems import PROBLEMS
 from comlad.runs import readable_bytes
-from comlad_lab.figures import LAYERS, ROUND_PARTS
+from comlad_lab.figures import PROTOCOL_LAYERS, ROUND_PARTS
 from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
@@ -346,7 +346,7 @@ def to_latex(cells: Cells) -> str:
 def traffic_table(results: StudyResults) -> tuple[Table, str]:
     """The table of each variant's bytes by direction and protocol layer, and its caption."""
     counted = {layer for run in results.finished for layer in run.bytes["up"]}
-    layers = [layer for layer in LAYERS if layer in counted]
+    layers = [layer for layer in PROTOCOL_LAYERS if layer in counted]
     overhead = _OVERHEAD_HEADINGS if any(run.overhead for run in results.finished) else {}
     keys = [*layers, *overhead]
 

@@ -44,6 +44,7 @@ from comlad_lab.text import devices_in_a_round
 
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 7
+_KEY_HEX_DIGITS = 20
 
 
 class CurvePoint(NamedTuple):
@@ -120,8 +121,8 @@ class RunResult:
     versions: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of_curve(cls, points: Sequence[CurvePoint], **others: Any) -> "RunResult":
-        """Build a result from its evaluations; `others` sets the remaining fields."""
+    def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
+        """Build a result from its evaluations; `other_fields` sets the remaining fields."""
         # The last evaluation determines the order of the metrics.
         names = dict.fromkeys(name for point in reversed(points) for name in point.metrics)
         metrics = {
@@ -133,7 +134,7 @@ class RunResult:
             uplink=[point.uplink for point in points],
             seconds=[point.seconds for point in points],
             traffic=[point.traffic for point in points],
-            **others,
+            **other_fields,
         )
 
     @property
@@ -155,15 +156,15 @@ class RunResult:
     def totals(self) -> Mapping[str, float]:
         """The totals of the whole run, by their column name in results.csv."""
         sent_bits, bound_bits = self.bits or (math.nan, math.nan)
+        # The compression ratio compared with float32, as the papers define it.
+        saving = 32 / sent_bits if sent_bits else math.nan
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
             "seconds": self.seconds[-1] if self.seconds else 0.0,
             "skipped_rounds": self.skipped,
             "payload_bits": sent_bits,
             "payload_bits_bound": bound_bits,
-            "saving": 32 / sent_bits
-            if sent_bits
-            else math.nan,  # compared with float32, as in the papers
+            "saving": saving,
         }
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
@@ -178,12 +179,13 @@ class RunResult:
         """
         curve = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
-        last = rounds[-1]
-        return np.extract((rounds > start * last) & (rounds <= end * last), curve)
+        final_round = rounds[-1]
+        is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
+        return np.extract(is_selected, curve)
 
     def per_round(self, count: float | None) -> float:
         """Divide a total of the run by its rounds and devices. Returns NaN if `count` is None."""
-        rounds = self.closed or self.rounds[-1]
+        rounds = self.closed if self.closed > 0 else self.rounds[-1]
         return math.nan if count is None else count / (rounds * self.devices)
 
     def axis(self, name: str) -> Sequence[float]:
@@ -234,16 +236,16 @@ class RunResult:
 
     def until(self, rounds: float) -> "RunResult":
         """The curves up to a number of rounds. The other fields still describe the whole run."""
-        count = sum(completed <= rounds for completed in self.rounds)
-        continues_later = count < len(self.rounds)
+        point_count = sum(completed <= rounds for completed in self.rounds)
+        continues_later = point_count < len(self.rounds)
         return replace(
             self,
             failure=None if continues_later else self.failure,
-            rounds=self.rounds[:count],
-            metrics={name: values[:count] for name, values in self.metrics.items()},
-            uplink=self.uplink[:count],
-            seconds=self.seconds[:count],
-            traffic=self.traffic[:count],
+            rounds=self.rounds[:point_count],
+            metrics={name: values[:point_count] for name, values in self.metrics.items()},
+            uplink=self.uplink[:point_count],
+            seconds=self.seconds[:point_count],
+            traffic=self.traffic[:point_count],
         )
 
 
@@ -310,6 +312,8 @@ def result_key(
     """The cache key of a run: a digest of every setting and file that determines its result.
 
     Args:
+        experiment: The settings of the run.
+        engine: "inprocess" or "processes".
         data: The source of the devices' local data, if the study sets one.
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         simulator: The variant's custom `Simulator`, if any.
@@ -347,11 +351,12 @@ def result_key(
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
 
-    return sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:20]
+    serialized = json.dumps(content, sort_keys=True).encode()
+    return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
 
 
 def _script_files(devices: Devices) -> list[Path]:
-    """The files that [devices] command names, the scripts next to them, and their imports."""
+    """Return the files in `[devices] command`, the scripts in its directory, and their imports."""
     directory = Path(devices.directory or "")
     candidates = [directory / word for word in devices.command or ()]
     files = {path for path in candidates if isfile(path)}
@@ -362,7 +367,7 @@ def _script_files(devices: Devices) -> list[Path]:
     return sorted(files)
 
 
-def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> list[Path]:
+def _data_files(problem: Mapping[str, Any], data: str | None, device_count: int) -> list[Path]:
     """The data files that a run reads, on the server and on all devices."""
     sources = []
     for key in ("data", "test", "arrays", "initial"):
@@ -375,7 +380,7 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: int) -> l
     files: list[Path] = []
     for source in sources:
         if DEVICE_ID in source:
-            for device in range(devices):
+            for device in range(device_count):
                 files += source_files(source.replace(DEVICE_ID, str(device)))
         else:
             files += source_files(source)
@@ -397,7 +402,7 @@ class Evaluations:
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
         # A round's site metrics describe the model before that round, so add them first.
-        self._add_sites(record.sites)
+        self._add_site_metrics(record.sites)
 
         traffic = sum(_outermost_bytes(layers) for layers in totals.bytes.values())
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
@@ -415,7 +420,7 @@ class Evaluations:
         """The result of the run, given the contents of its summary.json."""
         sites = summary.get("sites")
         if sites and sites["rounds"] == self._latest.rounds:
-            self._add_sites(sites["metrics"])
+            self._add_site_metrics(sites["metrics"])
 
         network = summary.get("network", {})
         audit = summary.get("audit", {})
@@ -440,7 +445,7 @@ class Evaluations:
             versions=summary["versions"],
         )
 
-    def _add_sites(self, combined: Mapping[str, float]) -> None:
+    def _add_site_metrics(self, combined: Mapping[str, float]) -> None:
         """Record the combined site metrics of the model after the latest completed round."""
         if combined:
             point = self._latest._replace(metrics=site_metrics(combined))
@@ -463,7 +468,10 @@ class Evaluations:
 
 def _outermost_bytes(layers: Mapping[str, int]) -> int:
     """The byte count at the outermost protocol layer that was measured."""
-    return layers.get("link", layers.get("tcp", layers["message"]))
+    for layer in ("link", "tcp"):
+        if layer in layers:
+            return layers[layer]
+    return layers["message"]
 
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
@@ -482,12 +490,13 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
 
     Non-finite metrics and bit counts become None.
     """
-    kept = slice(None) if curves else slice(-1, None)
+    kept_points = slice(None) if curves else slice(-1, None)
     table = {entry.name: getattr(result, entry.name) for entry in fields(result)}
     for name in ("rounds", "uplink", "seconds", "traffic"):
-        table[name] = table[name][kept]
+        table[name] = table[name][kept_points]
     table["metrics"] = {
-        name: [finite(value) for value in values[kept]] for name, values in result.metrics.items()
+        name: [finite(value) for value in values[kept_points]]
+        for name, values in result.metrics.items()
     }
     table["bits"] = [finite(value) for value in result.bits]
     return table

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, describe_exception
@@ -94,26 +95,30 @@ class Runner:
 
         self._study = study
         self._options = options
-        self._directory = out / "runs"
+        self._cache_directory = out / "runs"
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
-        self._digest = cache(sha256_of)  # many runs share their data
+        self._cached_digest = cache(sha256_of)  # many runs share their data
 
-        self._planned: dict[tuple[str, ...], list[RunJob]] = {}
-        self._invalid: dict[tuple[str, ...], ConfigError] = {}
+        self._jobs_by_variant: dict[tuple[str, ...], list[RunJob]] = {}
+        self._errors_by_variant: dict[tuple[str, ...], ConfigError] = {}
         for labels, variant in self._variants.items():
             try:
-                self._planned[labels] = [self._plan(variant, seed) for seed in study.seeds]
+                self._jobs_by_variant[labels] = [
+                    self._plan_job(variant, seed) for seed in study.seeds
+                ]
             except ConfigError as error:
-                self._invalid[labels] = error
+                self._errors_by_variant[labels] = error
 
-        if not self._planned:
-            labels, first = next(iter(self._invalid.items()))
-            raise ConfigError(f"{self._variants[labels]}: {first}", key=first.key, code=first.code)
-        self.jobs = [job for jobs in self._planned.values() for job in jobs]
+        if not self._jobs_by_variant:
+            # No variant is valid, so report the first variant's error.
+            labels, first_error = next(iter(self._errors_by_variant.items()))
+            message = f"{self._variants[labels]}: {first_error}"
+            raise ConfigError(message, key=first_error.key, code=first_error.code)
+        self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
 
-    def _plan(self, variant: Variant, seed: int) -> RunJob:
-        """Check the experiment of one run, note its warnings, and return its job."""
+    def _plan_job(self, variant: Variant, seed: int) -> RunJob:
+        """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment, simulator = read_variant(tables, study.directory, study.engine)
@@ -121,7 +126,7 @@ class Runner:
             experiment,
             study.engine,
             data,
-            digest_of=self._digest,
+            digest_of=self._cached_digest,
             simulator=simulator,
             report=study.report,
         )
@@ -145,7 +150,7 @@ class Runner:
             directory=study.directory,
             engine=study.engine,
             data=data,
-            out=self._directory / key if self._options.keep_runs else None,
+            out=self._cache_directory / key if self._options.keep_runs else None,
             report=study.report,
         )
 
@@ -156,7 +161,7 @@ class Runner:
             ConfigError: The study names a metric that its runs do not provide.
         """
         named_metrics = _metrics_to_check(self._study)
-        cached = self._load(job.key for job in self.jobs)
+        cached = self._load_results(job.key for job in self.jobs)
         metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
 
         # If a name is not among the cached metrics, prepare a job to learn which metrics it has.
@@ -168,7 +173,7 @@ class Runner:
             job_by_dataset[str(dataset)] = job
         for job in job_by_dataset.values():
             if any(name not in metrics for _, name in named_metrics):
-                names, _ = _try_to_start(job)
+                names = _try_to_start(job).metric_names
                 metrics.update(dict.fromkeys(names))
 
         if metrics:  # otherwise no run can start, and each reports its own error
@@ -179,8 +184,8 @@ class Runner:
     def describe(self) -> None:
         """Print whether each run is finished, missing or invalid, without training."""
         finished_keys = {key for key, run in self.load_cached().items() if run.is_reusable}
-        # Maps a setup to the reason why it cannot start, or to None. Runs that differ only in their
-        # attack share a setup, so that it is tried only once.
+        # A setup is an experiment without its name and its attack. Each setup is tried only once.
+        # This maps it to the reason why it cannot start, or to None if it can.
         failures: dict[str, str | None] = {}
         finished_count = 0
         invalid_count = 0
@@ -193,14 +198,14 @@ class Runner:
             tables = {key: job.tables[key] for key in job.tables if key not in ("name", "attack")}
             setup = json.dumps([tables, job.data], sort_keys=True, default=str)
             if setup not in failures:
-                _, failures[setup] = _try_to_start(job)
+                failures[setup] = _try_to_start(job).failure
             if failures[setup]:
                 invalid_count += 1
                 print(f"invalid   {job.name}: {failures[setup]}")
             else:
                 print(f"missing   {job.name}")
 
-        for labels, error in self._invalid.items():
+        for labels, error in self._errors_by_variant.items():
             print(f"invalid   {self._variants[labels]}: {error}")
         self._log_warnings()
 
@@ -219,30 +224,30 @@ class Runner:
             UnfinishedShardsError: The results of other shards are still missing.
         """
         if warn:
-            for labels, error in self._invalid.items():
+            for labels, error in self._errors_by_variant.items():
                 logger.warning("%s: %s", self._variants[labels], error)
             self._log_warnings()
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
         results = self.load_cached()
-        finished = {key for key, result in results.items() if result.is_reusable}
+        finished_keys = {key for key, result in results.items() if result.is_reusable}
         missing = [
-            job for key, job in jobs.items() if key not in finished and self._is_in_shard(key)
+            job for key, job in jobs.items() if key not in finished_keys and self._is_in_shard(key)
         ]
         if missing:
-            results.update(self._compute(missing, len(finished)))
+            results.update(self._compute(missing, cached_count=len(finished_keys)))
 
-        results.update(self._load(jobs.keys() - results.keys()))  # from other shards
+        results.update(self._load_results(jobs.keys() - results.keys()))  # from other shards
         if len(results) < len(jobs):
             raise UnfinishedShardsError
 
         runs = {}
         for labels in self._variants:
-            if labels in self._invalid:
-                failure = str(self._invalid[labels])
+            if labels in self._errors_by_variant:
+                failure = str(self._errors_by_variant[labels])
                 runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
             else:
-                runs[labels] = [results[job.key] for job in self._planned[labels]]
+                runs[labels] = [results[job.key] for job in self._jobs_by_variant[labels]]
         return StudyResults(self._study, runs)
 
     def _log_warnings(self) -> None:
@@ -251,25 +256,26 @@ class Runner:
 
     def _is_in_shard(self, key: str) -> bool:
         index, shards = self._options.shard_numbers()
-        return int(key, 16) % shards == index
+        return int(key, 16) % shards == index  # a key is a hexadecimal digest
 
     def _compute(self, jobs: Sequence[RunJob], cached_count: int) -> dict[str, RunResult]:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
         if any("network" in job.tables and job.engine == "processes" for job in jobs):
             check_requirements()
-        with writing(self._directory):  # fail before anything is computed
-            self._directory.mkdir(parents=True, exist_ok=True)
+        with writing(self._cache_directory):  # fail before anything is computed
+            self._cache_directory.mkdir(parents=True, exist_ok=True)
 
         results = {}
         total = cached_count + len(jobs)
         bar = None if self._options.hidden else progress_bar(total)
-        with bar or nullcontext(lambda done, text: None) as show_progress:
+        no_bar = nullcontext(lambda done, text: None)
+        with bar or no_bar as show_progress:
             show_progress(cached_count, "runs")
-            with interrupt_on_signals(), self._workers(len(jobs)) as submit:
-                for done, (job, result) in enumerate(
-                    run_jobs(submit, jobs), start=cached_count + 1
-                ):
-                    save_result(self._directory / f"{job.key}.json", job.tables, result)
+            with interrupt_on_signals(), self._start_workers(len(jobs)) as submit:
+                done = cached_count
+                for job, result in run_jobs(submit, jobs):
+                    done += 1
+                    save_result(self._cache_directory / f"{job.key}.json", job.tables, result)
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
 
@@ -283,20 +289,20 @@ class Runner:
                     show_progress(done, text)
         return results
 
-    def _load(self, keys: Iterable[str]) -> dict[str, RunResult]:
+    def _load_results(self, keys: Iterable[str]) -> dict[str, RunResult]:
         results = {}
         for key in keys:
-            result = load_result(self._directory / f"{key}.json")
+            result = load_result(self._cache_directory / f"{key}.json")
             if result is not None:
                 results[key] = result
         return results
 
-    def _workers(self, jobs: int) -> AbstractContextManager[Submit]:
+    def _start_workers(self, job_count: int) -> AbstractContextManager[Submit]:
         if self._options.on is not None:
             return dask_cluster(self._options.on)
         # The processes of a single networked run already use all cores.
         default = 1 if self._study.engine == "processes" else available_cores()
-        return worker_processes(min(self._options.jobs or default, jobs))
+        return worker_processes(min(self._options.jobs or default, job_count))
 
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
@@ -306,9 +312,9 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
         A map from each warning to the first variant that it applies to.
     """
     warnings: dict[str, Variant] = {}
-    # Among the variants that leave `coding.tasks` at its default, this holds the first one with
-    # redundancy (key True) and the first one without (key False).
-    default_tasks: dict[bool, Variant] = {}
+    # The first variant with and without redundancy, among those that do not set `coding.tasks`.
+    first_with_redundancy: Variant | None = None
+    first_without_redundancy: Variant | None = None
     for variant in variants:
         settings = dict(leaves(variant.tables))
         for axis, key in _overridden_keys(study, variant, settings):
@@ -318,10 +324,13 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
         is_cyclic = settings.get("coding.kind", "cyclic") == "cyclic"
         if is_cyclic and "coding.tasks" not in settings:
             is_redundant = settings.get("coding.load", 1) != 1
-            default_tasks.setdefault(is_redundant, variant)
+            if is_redundant and first_with_redundancy is None:
+                first_with_redundancy = variant
+            if not is_redundant and first_without_redundancy is None:
+                first_without_redundancy = variant
 
-    if len(default_tasks) == 2:  # variants with and without redundancy rely on the default
-        warnings[_DEFAULT_TASKS_WARNING] = default_tasks[True]
+    if first_with_redundancy is not None and first_without_redundancy is not None:
+        warnings[_DEFAULT_TASKS_WARNING] = first_with_redundancy
     return warnings
 
 
@@ -331,32 +340,42 @@ def _overridden_keys(
     """Yield each axis whose label a later axis partly undoes, with the first affected key."""
     # Some overrides are intended: those of the network, those chosen by tuning or searching, and
     # the removal of all attackers.
-    _, chosen = study.chosen.get(tuple(variant.labels.values()), ("", {}))
-    exempt = ["network.", *chosen]
+    exempt_prefixes = ["network."]
+    labels = tuple(variant.labels.values())
+    if labels in study.chosen:
+        _, chosen_overrides = study.chosen[labels]
+        exempt_prefixes.extend(chosen_overrides)
     if settings.get("devices.byzantine") == 0:
-        exempt.append("devices.byzantine")
+        exempt_prefixes.append("devices.byzantine")
 
     for axis, label in variant.labels.items():
         for key, value in leaves(study.axes[axis][label]):
-            if settings.get(key) != value and not key.startswith(tuple(exempt)):
+            if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes)):
                 yield axis, key
                 break
 
 
-def _try_to_start(job: RunJob) -> tuple[list[str], str | None]:
-    """Load a run's data; return the names of its metrics, or the reason why it cannot start."""
+class _StartAttempt(NamedTuple):
+    """The names of a run's metrics, or the reason why the run cannot start."""
+
+    metric_names: list[str]
+    failure: str | None = None
+
+
+def _try_to_start(job: RunJob) -> _StartAttempt:
+    """Load a run's data, and evaluate its initial model."""
     try:
         prepared = job.prepare()
         metrics = list(prepared.evaluate(prepared.initial_model()))
     except ConfigError as error:
-        return [], str(error)
+        return _StartAttempt(metric_names=[], failure=str(error))
     except Exception as error:  # a custom problem may raise anything
-        return [], describe_exception(error)
+        return _StartAttempt(metric_names=[], failure=describe_exception(error))
 
     experiment = prepared.experiment
     if experiment.evaluation.gradients and not experiment.local.trains:
         metrics.append("estimate_error")  # only measured after the first round
-    return metrics, None
+    return _StartAttempt(metrics)
 
 
 def _metrics_to_check(study: Study) -> list[tuple[str, str]]:

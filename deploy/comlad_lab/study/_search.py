@@ -1,6 +1,8 @@
 """Search for the strongest attack against each method of a study.
 
-A *method* is a variant of the study without its label on the "attack" axis.
+A study runs one experiment for each combination of labels on its axes, such as the aggregator and
+the attack. A *method* is a combination of labels on all axes except "attack". A *trial* is one
+attack against one method.
 
 Every attack is first tried with its default parameters. An evolution strategy then mutates the
 parameters and schedules of the strongest attacks on one seed, and the finalists are compared on
@@ -9,9 +11,8 @@ results. Each generation runs as a separate study, with the same cache and worke
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, replace
-from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -20,7 +21,7 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.attacks import ATTACKS, Shift
-from comlad.config import require
+from comlad.config import invalid, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad_lab.study._cells import Cells
@@ -31,7 +32,10 @@ from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
 from comlad_lab.study._simulator import read_variant
 
-_FIRST_SEARCH_SEED = 2_000_000  # above the tuning seeds
+_AttackTable = Mapping[str, Any]  # the [attack] table of an experiment file
+
+# [tune] uses the seeds from 1,000,000 on, and the search must not reuse them.
+_FIRST_SEARCH_SEED = 2_000_000
 _GENERATION_SIZE = 8  # attacks per method and generation
 # The strongest attacks so far are the leaders. They become the parents of the next generation, and
 # in the end the finalists.
@@ -39,8 +43,25 @@ _LEADER_COUNT = 3
 # Mutations are drawn lazily until a generation is full, so this limit is rarely reached.
 _MAX_MUTATIONS_PER_PARENT = 10 * _GENERATION_SIZE
 
-# Hand-picked attacks that are tried before any mutation.
-_FIRST_GENERATION: tuple[Tables, ...] = (
+# An attack that ends a run counts as the strongest. A trial that cannot start is not ranked.
+_HARM_IF_RUN_ENDED = math.inf
+_HARM_IF_NOT_STARTED = math.nan
+
+# The distribution of mutations.
+_SCHEDULE_MUTATION_PROBABILITY = 0.5
+_CATEGORY_MUTATION_PROBABILITY = 0.15
+# The weight of each direction of a `shift` attack may get a Gaussian step. The mean step is
+# positive, because a positive weight points in the direction that is designed to harm.
+_DIRECTION_MUTATION_PROBABILITY = 0.4
+_DIRECTION_STEP_MEAN = 0.2
+_DIRECTION_STEP_STD = 0.5
+# Any other real-valued parameter gets a small or a large Gaussian step in its logarithm.
+_SMALL_STEP_PROBABILITY = 0.6
+_SMALL_STEP_STD = 0.2
+_LARGE_STEP_STD = 0.8
+
+# Hand-picked attacks that are tried before any mutation. `Shift` documents the keys of "shift".
+_FIRST_GENERATION: tuple[_AttackTable, ...] = (
     {"kind": "shift", "adapt": True},
     {"kind": "shift", "adapt": True, "noise": 1.0},
     {"kind": "shift", "adapt": True, "mean": 0.0, "own": 1.0, "noise": 0.5},
@@ -56,6 +77,12 @@ def with_strongest_attacks(
     study: Study, out: Path, options: RunOptions
 ) -> tuple[Study, list[Trial]]:
     """Run the search, and fill the strongest attacks into the study.
+
+    Args:
+        study: A study with a [search] table. Its "attack" axis has the labels `BEST_DEFAULT` and
+            `SEARCHED`, whose attacks are placeholders for the results of the search.
+        out: The study's output directory.
+        options: How to execute the runs.
 
     Returns:
         The study with its placeholder attacks replaced, and all attacks that were tried.
@@ -75,22 +102,28 @@ def with_strongest_attacks(
         is_searched = variant.labels["attack"] == SEARCHED
         if is_searched and variant.tables.get("devices", {}).get("byzantine"):
             searches.append(_MethodSearch(study, variant))
-    hint = "[search] needs attackers"
-    require(bool(searches), "[devices] byzantine", 0, "must be at least 1", hint, code="conflict")
+    if not searches:
+        raise invalid(
+            key="[devices] byzantine",
+            value=0,
+            requirement="must be at least 1",
+            hint="[search] needs attackers",
+            code="conflict",
+        )
 
-    objective = _objective(search, study.tables[0])
-    # Raise the error for an unknown metric now, rather than after the whole search.
+    scoring = _scoring_options(search, first_table=study.tables[0])
+    # Loading the cache validates the study's metric names. Fail now rather than after the search.
     Runner(study, out, options).load_cached()
 
-    def run_trials(propose: Callable[[_MethodSearch], Iterable[Trial]], seeds: int = 1) -> None:
-        """Run the attacks that are proposed for each method, and record their scores."""
+    def run_trials(proposals: Mapping[_MethodSearch, Iterable[Trial]], seeds: int = 1) -> None:
+        """Run the trials that each method's search proposes, and record their scores there."""
         planned = {}
         overrides = {}
-        for method in searches:
-            for trial in propose(method):
-                name = ", ".join([*trial.method.values(), str(trial)])
-                planned[name] = (method, trial)
-                overrides[name] = method.tables(trial.attack)
+        for method_search, trials in proposals.items():
+            for trial in trials:
+                label = ", ".join([*trial.method.values(), str(trial)])
+                planned[label] = (method_search, trial)
+                overrides[label] = method_search.experiment_tables(trial.attack)
         if not planned:
             return
 
@@ -104,14 +137,18 @@ def with_strongest_attacks(
             report=study.report,
         )
         results = Runner(generation, out, options).run(warn=False)
-        for name, (method, trial) in planned.items():
-            method.trials[str(trial)] = _scored(trial, results.runs[(name,)], objective)
+        for label, (method_search, trial) in planned.items():
+            runs = results.runs[(label,)]  # the key has one label per axis
+            method_search.record(_scored(trial, runs, scoring))
 
-    run_trials(_MethodSearch.known_attacks)
+    run_trials({method_search: method_search.known_attacks() for method_search in searches})
     for spent in range(0, search.budget, _GENERATION_SIZE):
-        count = min(_GENERATION_SIZE, search.budget - spent)
-        run_trials(partial(_MethodSearch.next_generation, count=count))
-    run_trials(_MethodSearch.finalists, seeds=search.seeds)
+        size = min(_GENERATION_SIZE, search.budget - spent)
+        run_trials(
+            {method_search: method_search.next_generation(size) for method_search in searches}
+        )
+    finalists = {method_search: method_search.finalists() for method_search in searches}
+    run_trials(finalists, seeds=search.seeds)
 
     return _with_winners(study, searches)
 
@@ -120,61 +157,76 @@ def _with_winners(study: Study, searches: Sequence["_MethodSearch"]) -> tuple[St
     """Replace the study's placeholder attacks with the winners, and mark the winning trials."""
     chosen = dict(study.chosen)
     trials = []
-    for method in searches:
-        winners = method.winners()
+    for method_search in searches:
+        winners = method_search.winners()
         for label, winner in winners.items():
-            labels = tuple({**method.variant.labels, "attack": label}.values())
-            tuned_label, overrides = chosen.get(labels, ("", {}))
-            chosen[labels] = (tuned_label or str(winner), {**overrides, "attack": winner.attack})
+            labels = {**method_search.variant.labels, "attack": label}
+            variant_key = tuple(labels.values())  # in the order of the study's axes
 
-        for trial in method.trials.values():
+            # If [tune] has already made a choice for this variant, keep its name and its overrides.
+            tuned_name, tuned_overrides = chosen.get(variant_key, ("", {}))
+            name = tuned_name or str(winner)
+            overrides = {**tuned_overrides, "attack": winner.attack}
+            chosen[variant_key] = (name, overrides)
+
+        for trial in method_search.trials.values():
             chosen_as = tuple(label for label, winner in winners.items() if winner is trial)
             trials.append(replace(trial, chosen_as=chosen_as))
     return replace(study, chosen=chosen), trials
 
 
 class _MethodSearch:
-    """The state of the search against one method, with its own random stream."""
+    """The state of the search against one method.
+
+    Each search has a separate generator with seed 0, so it does not depend on the other methods.
+    """
 
     def __init__(self, study: Study, variant: Variant) -> None:
         self.variant = variant
         self.trials: dict[str, Trial] = {}  # maps `str(trial)` to the scored trial
         self._study = study
         self._rng = np.random.default_rng(0)
+        self._method_labels = _without_attack(variant.labels)
 
-    def tables(self, attack: Tables) -> Tables:
+    def record(self, trial: Trial) -> None:
+        """Store a scored trial, replacing any earlier score of the same attack."""
+        self.trials[str(trial)] = trial
+
+    def experiment_tables(self, attack: _AttackTable) -> Tables:
         """The method's experiment under an attack."""
         return {**self.variant.tables, "attack": attack}
 
     def known_attacks(self) -> Iterator[Trial]:
         """Yield the attacks that the search starts from.
 
-        These are every registered attack except `shift` with its default parameters, a sleeper
-        attack that begins in the last fifth of the rounds, and the attacks in the study file.
+        - The registered attacks with their default parameters. `shift` is left out, because it is
+          in the first generation.
+        - A sleeper attack, which is active only in the last fifth of the rounds.
+        - The attacks in the study file.
         """
         defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
-        last_fifth = {"first": self.variant.tables["rounds"] * 4 // 5}
-        sleeper = {"kind": "class-swap", "schedule": last_fifth}
+        sleeper_first_round = self.variant.tables["rounds"] * 4 // 5
+        sleeper = {"kind": "class-swap", "schedule": {"first": sleeper_first_round}}
 
         configured = [self._study.experiment.get("attack", {})]
         for variant in self._study.variants():
             is_placeholder = variant.labels["attack"] in (BEST_DEFAULT, SEARCHED)
-            is_same_method = {**variant.labels, "attack": SEARCHED} == self.variant.labels
+            is_same_method = _without_attack(variant.labels) == self._method_labels
             if is_same_method and not is_placeholder:
                 configured.append(variant.tables.get("attack", {}))
         with_kind = [attack for attack in configured if "kind" in attack]
 
-        for trial in self._untried([*defaults, sleeper, *with_kind]):
+        for trial in self._untried_trials([*defaults, sleeper, *with_kind]):
             yield replace(trial, is_default=trial.attack in defaults)
 
     def next_generation(self, count: int) -> Iterator[Trial]:
         """Up to `count` untried attacks: the hand-picked ones first, then mutations."""
         candidates = chain(_FIRST_GENERATION, self._mutations())
-        return islice(self._untried(candidates), count)
+        return islice(self._untried_trials(candidates), count)
 
     def finalists(self) -> list[Trial]:
         """The strongest attacks with default parameters, and the strongest other attacks."""
-        ranked = self._ranked()
+        ranked = self._ranked_trials()
         defaults = [trial for trial in ranked if trial.is_default]
         others = [trial for trial in ranked if not trial.is_default]
         return defaults[:_LEADER_COUNT] + others[:_LEADER_COUNT]
@@ -184,54 +236,61 @@ class _MethodSearch:
 
         The result is empty if the method cannot run.
         """
-        # The finalists ran on the most seeds, so this stable sort puts them first.
-        ranked = sorted(self._ranked(), key=lambda trial: -len(trial.values))
+        # A trial has one value per seed, and the finalists ran on the most seeds. Put them first.
+        # The sort is stable, so trials with equally many seeds stay in the order of their harm.
+        ranked = sorted(self._ranked_trials(), key=lambda trial: len(trial.values), reverse=True)
         defaults = [trial for trial in ranked if trial.is_default]
         if not defaults:
             return {}
         return {BEST_DEFAULT: defaults[0], SEARCHED: ranked[0]}
 
-    def _ranked(self) -> list[Trial]:
+    def _ranked_trials(self) -> list[Trial]:
         """The trials that could run, with the most harmful first."""
         scored = [trial for trial in self.trials.values() if not math.isnan(trial.harm)]
         return sorted(scored, key=lambda trial: -trial.harm)
 
-    def _mutations(self) -> Iterator[Tables]:
+    def _mutations(self) -> Iterator[_AttackTable]:
         """Yield random mutations of the strongest attacks so far."""
-        ranked = [trial.attack for trial in self._ranked()]
+        ranked = [trial.attack for trial in self._ranked_trials()]
         # Always include a `shift` attack, since the leaders may have no parameters to mutate.
         shifts = [attack for attack in ranked if attack["kind"] == "shift"]
         parents = ranked[:_LEADER_COUNT] + shifts[:1]
 
         for _ in range(_MAX_MUTATIONS_PER_PARENT):
             for parent in parents:
-                experiment = self._experiment(parent)
+                experiment = self._read_experiment(parent)
                 changes = _mutate(experiment.attack, self._rng)
-                # Attacking less often can pay off only with audits, since nothing else punishes an
-                # attack.
-                if experiment.audit is not None and self._rng.random() < 0.5:
+                # With audits, an attacker may attack less often to avoid being caught. Without
+                # audits, it has no reason to hold back.
+                has_audits = experiment.audit is not None
+                if has_audits and self._rng.random() < _SCHEDULE_MUTATION_PROBABILITY:
                     changes["schedule"] = _random_schedule(experiment.rounds, self._rng)
                 yield {**parent, **changes}
 
-    def _untried(self, attacks: Iterable[Tables]) -> Iterator[Trial]:
+    def _untried_trials(self, attacks: Iterable[_AttackTable]) -> Iterator[Trial]:
         """A trial for each attack that is new, and valid in the method's experiment."""
-        method = {axis: label for axis, label in self.variant.labels.items() if axis != "attack"}
         seen = set(self.trials)
         for attack in attacks:
-            trial = Trial(method, attack)
+            trial = Trial(self._method_labels, attack)
             if str(trial) in seen:
                 continue
             seen.add(str(trial))
 
             try:
-                self._experiment(attack)
+                self._read_experiment(attack)
             except ConfigError:
                 continue
             yield trial
 
-    def _experiment(self, attack: Tables) -> Experiment:
-        experiment, _ = read_variant(self.tables(attack), self._study.directory, self._study.engine)
+    def _read_experiment(self, attack: _AttackTable) -> Experiment:
+        experiment, _ = read_variant(
+            self.experiment_tables(attack), self._study.directory, self._study.engine
+        )
         return experiment
+
+
+def _without_attack(labels: Mapping[str, str]) -> dict[str, str]:
+    return {axis: label for axis, label in labels.items() if axis != "attack"}
 
 
 def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
@@ -249,22 +308,32 @@ def _mutate(attack: Any, rng: Generator) -> dict[str, Any]:
         is_categorical = hint is bool or get_origin(hint) is Literal
 
         if isinstance(attack, Shift) and name in Shift.DIRECTIONS:
-            if rng.random() < 0.4:
-                changes[name] = round(value + rng.normal(0.2, 0.5), 1)
+            if rng.random() < _DIRECTION_MUTATION_PROBABILITY:
+                step = rng.normal(_DIRECTION_STEP_MEAN, _DIRECTION_STEP_STD)
+                changes[name] = round(value + step, 1)
         elif isinstance(value, float):
             changes[name] = _mutated_number(value, rng)
-        elif is_categorical and rng.random() < 0.15:
+        elif is_categorical and rng.random() < _CATEGORY_MUTATION_PROBABILITY:
             choices = (False, True) if hint is bool else get_args(hint)
-            others = [choice for choice in choices if choice != value]
-            changes[name] = others[int(rng.integers(len(others)))] if others else value
+            changes[name] = _different_choice(value, choices, rng)
     return changes
+
+
+def _different_choice(current: Any, choices: Sequence[Any], rng: Generator) -> Any:
+    """Draw a choice other than the current one, if there is any."""
+    alternatives = [choice for choice in choices if choice != current]
+    if not alternatives:
+        return current
+    index = int(rng.integers(len(alternatives)))
+    return alternatives[index]
 
 
 def _mutated_number(value: float, rng: Generator) -> float:
     """Multiply a number by a log-normal factor, and round it to two significant digits."""
     # Prefer small steps, because the strongest attack is often just small enough to pass the
     # aggregator.
-    deviation = 0.2 if rng.random() < 0.6 else 0.8
+    is_small_step = rng.random() < _SMALL_STEP_PROBABILITY
+    deviation = _SMALL_STEP_STD if is_small_step else _LARGE_STEP_STD
     step = rng.normal(0, deviation)
     mutated = value * math.exp(step)
     if mutated == 0:  # no factor can move a parameter away from zero
@@ -284,27 +353,36 @@ def _random_schedule(rounds: int, rng: Generator) -> Tables:
     return schedules[int(rng.integers(len(schedules)))]
 
 
-def _objective(search: Search, table: TableOptions) -> TableOptions:
-    """The value that attacks try to make worse: `search.by`, or that of the first table."""
-    if search.by is not None:
-        table = TableOptions(search.by)
-    first = table.value[0] if isinstance(table.value, tuple) else table.value
-    require(first != "seconds", "[search] by", first, "must be a deterministic value")
-    return TableOptions(table.value, last=table.last, best=search.best or table.best)
+def _scoring_options(search: Search, first_table: TableOptions) -> TableOptions:
+    """Return the options of the result table by which trials are scored.
+
+    The metric is `search.by` if it is set. Otherwise it is the metric of the report's first table.
+    """
+    table = first_table if search.by is None else TableOptions(search.by)
+    metrics = table.value  # one name, or a tuple of names
+    first_metric = metrics[0] if isinstance(metrics, tuple) else metrics
+    require(first_metric != "seconds", "[search] by", first_metric, "must be a deterministic value")
+
+    best_direction = search.best or table.best  # "largest" or "smallest"
+    averaged_fraction = table.last  # of the rounds, at the end of a run
+    return TableOptions(metrics, last=averaged_fraction, best=best_direction)
 
 
-def _scored(trial: Trial, runs: Sequence[RunResult], objective: TableOptions) -> Trial:
-    """Score a trial by its runs. An attack that ends a run counts as the strongest."""
-    # Measure the runs exactly as a table would, in a study without axes.
+def _scored(trial: Trial, runs: Sequence[RunResult], scoring: TableOptions) -> Trial:
+    """Return the trial with its metric for each seed, and with the harm that it did."""
+    # Measure the runs exactly as a result table would. That takes a study, which here has no axes
+    # and therefore a single variant without labels.
     study = Study(name="trial", experiment={}, directory=Path())
-    cells = Cells(StudyResults(study, {(): runs}), objective)
-    value = cells.values[0]
-    values = tuple(cells.measure(run, value) for run in runs)
+    results = StudyResults(study, runs={(): runs})
+    cells = Cells(results, scoring)
+    metric = cells.values[0]
+    values = tuple(cells.measure(run, metric) for run in runs)
 
     mean = sum(values) / len(values)
-    harm = -mean if cells.largest_is_best(value) else mean
+    harm = -mean if cells.largest_is_best(metric) else mean
     if not math.isfinite(harm):
-        harm = math.inf if all(run.has_begun for run in runs) else math.nan
+        all_runs_began = all(run.has_begun for run in runs)
+        harm = _HARM_IF_RUN_ENDED if all_runs_began else _HARM_IF_NOT_STARTED
 
     failure = next((run.failure for run in runs if run.failure), None)
     return replace(trial, values=values, harm=harm, failure=failure)

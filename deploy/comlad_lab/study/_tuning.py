@@ -52,19 +52,20 @@ class Choices:
         self.axis = tune.axis
 
         table = study.tables[0]
-        others = [axis for axis in study.axes if axis != tune.axis]
+        other_axes = [axis for axis in study.axes if axis != tune.axis]
+        # The labels of a shared axis, such as the attacks, must all use the same choice.
         if tune.worst is None:
             self.mean = [table.mean] if table.mean else []
-            shared = [
+            shared_axes = [
                 axis
-                for axis in others
+                for axis in other_axes
                 if axis == table.worst or _varies_attack(axis, study.axes[axis])
             ]
         else:
             self.mean = []
-            shared = [axis for axis in others if axis in tune.worst_axes]
-        self.worst = [axis for axis in shared if axis not in self.mean]
-        self.axes = [axis for axis in others if axis not in self.worst + self.mean]
+            shared_axes = [axis for axis in other_axes if axis in tune.worst_axes]
+        self.worst = [axis for axis in shared_axes if axis not in self.mean]
+        self.axes = [axis for axis in other_axes if axis not in self.worst + self.mean]
 
         if tune.by is not None:
             grid.check_value("[tune] by", tune.by)
@@ -75,40 +76,41 @@ class Choices:
         self.cells = Cells(grid, replace(table, best=tune.best or table.best))
 
         experiments = {variant.labels[tune.axis]: variant.tables for variant in study.variants()}
-        ends = _labels_at_grid_ends(experiments)
+        end_labels = _labels_at_grid_ends(experiments)
         self.methods = {
-            method: self._choose(scores, ends) for method, scores in self._scores().items()
+            method: self._choose(scores, end_labels)
+            for method, scores in self._compute_scores().items()
         }
 
     def labels(self) -> dict[Labels, str]:
         """Map the labels on all other axes to the chosen label on the tuned axis."""
-        others = [axis for axis in self.grid.study.axes if axis != self.axis]
+        other_axes = [axis for axis in self.grid.study.axes if axis != self.axis]
         chosen = {}
         for variant in self.grid.runs:
-            method = self._select(variant, self.axes)
-            chosen[self._select(variant, others)] = self.methods[method].label
+            method = self._labels_on(variant, self.axes)
+            chosen[self._labels_on(variant, other_axes)] = self.methods[method].label
         return chosen
 
-    def _select(self, variant: Labels, axes: list[str]) -> Labels:
+    def _labels_on(self, variant: Labels, axes: list[str]) -> Labels:
         """The labels of a variant on some of the axes."""
         labels = dict(zip(self.grid.study.axes, variant, strict=True))
         return tuple(labels[axis] for axis in axes)
 
-    def _scores(self) -> dict[Labels, dict[str, list[float]]]:
+    def _compute_scores(self) -> dict[Labels, dict[str, list[float]]]:
         """Return the scores, indexed as `scores[method][tuned_label]`.
 
         Each list has one mean score for each combination of labels on the `worst` axes.
         """
-        objective = self.cells.values[0]
-        position = list(self.grid.study.axes).index(self.axis)
+        metric = self.cells.values[0]
+        tuned_position = list(self.grid.study.axes).index(self.axis)
 
         # Pool the runs of all seeds, and of all labels of the `mean` axes.
         pooled: dict[tuple[Labels, str, Labels], list[float]] = {}
         for variant, runs in self.grid.runs.items():
-            method = self._select(variant, self.axes)
-            case = self._select(variant, self.worst)
-            values = pooled.setdefault((method, variant[position], case), [])
-            values.extend(self.cells.measure(run, objective) for run in runs)
+            method = self._labels_on(variant, self.axes)
+            case = self._labels_on(variant, self.worst)
+            values = pooled.setdefault((method, variant[tuned_position], case), [])
+            values.extend(self.cells.measure(run, metric) for run in runs)
 
         scores: dict[Labels, dict[str, list[float]]] = {}
         for (method, label, _), values in pooled.items():
@@ -116,8 +118,8 @@ class Choices:
             by_label.setdefault(label, []).append(float(np.mean(values)))
         return scores
 
-    def _choose(self, scores: Mapping[str, list[float]], ends: set[str]) -> Choice:
-        """Choose the label with the best worst case. `ends` are the labels at the grid's edges."""
+    def _choose(self, scores: Mapping[str, list[float]], end_labels: set[str]) -> Choice:
+        """Choose the label whose worst case is best. `end_labels` lie at the edges of the grid."""
         sign = -1 if self.cells.largest_is_best(self.cells.columns[0]) else 1
         # A cost is a score with its sign set so that lower is better. Each label's costs are sorted
         # with the worst case first.
@@ -128,9 +130,9 @@ class Choices:
 
         # Compare the worst cases first; if they tie (both fail, say), the next worst decides.
         # A complete tie goes to a label in the interior of the grid.
-        best = min(costs, key=lambda label: (costs[label], label in ends))
+        best = min(costs, key=lambda label: (costs[label], label in end_labels))
         worst_scores = {label: sign * case_costs[0] for label, case_costs in costs.items()}
-        return Choice(best, worst_scores, is_at_end=best in ends)
+        return Choice(best, worst_scores, is_at_end=best in end_labels)
 
 
 def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
@@ -156,9 +158,9 @@ def _labels_at_grid_ends(experiments: Mapping[str, Tables]) -> set[str]:
             if type(number) in (int, float):  # isinstance would accept booleans
                 numbers.setdefault(key, {})[label] = number
 
-    ends: set[str] = set()
+    end_labels: set[str] = set()
     for by_label in numbers.values():
         low, high = min(by_label.values()), max(by_label.values())
         if low < high:
-            ends.update(label for label, number in by_label.items() if number in (low, high))
-    return ends
+            end_labels.update(label for label, number in by_label.items() if number in (low, high))
+    return end_labels

@@ -84,14 +84,14 @@ _MAIN_MODULE_LOCK = Lock()
 def compute(job: RunJob) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
-        return _compute(job)
+        return _compute_or_raise(job)
     except ComladError as error:
         return RunResult(failure=str(error))
     except Exception as error:  # for example from a custom aggregator
         return RunResult(failure=describe_exception(error))
 
 
-def _compute(job: RunJob) -> RunResult:
+def _compute_or_raise(job: RunJob) -> RunResult:
     experiment, simulator = read_variant(job.tables, job.directory, job.engine)
     key = result_key(experiment, job.engine, job.data, simulator=simulator, report=job.report)
     if key != job.key:
@@ -122,25 +122,27 @@ def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
 
-    sent = result.per_round(8 * result.bytes["up"]["payload"])
-    bound = math.nan
+    sent_bits = result.per_round(8 * result.bytes["up"]["payload"])
+    bound_bits = math.nan
     compressor = prepared.experiment.compressor
     if isinstance(compressor, HasErrorBounds):
-        bound = compressor.payload_bits(prepared.method.width)
+        bound_bits = compressor.payload_bits(prepared.method.width)
 
     dimension = prepared.objective.dimension
-    return sent / dimension, bound / dimension
+    return sent_bits / dimension, bound_bits / dimension
 
 
 def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunResult:
     # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
     # exception.
-    signals = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
+    signal_handling = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
     # The number of BLAS threads affects rounding.
-    with signals, threadpool_limits(1), running_scripts(prepared, strict=True):
+    with signal_handling, threadpool_limits(1), running_scripts(prepared, strict=True):
         if simulator is None:
             return _simulate(prepared)
-        return replace(simulator(prepared), versions={**versions(), "numpy": np.__version__})
+        result = simulator(prepared)
+        library_versions = {**versions(), "numpy": np.__version__}
+        return replace(result, versions=library_versions)
 
 
 def _simulate(prepared: PreparedRun) -> RunResult:
@@ -150,8 +152,8 @@ def _simulate(prepared: PreparedRun) -> RunResult:
     try:
         while not session.is_over:
             started = time.perf_counter()
-            closed = simulation.run_round()
-            record = simulation.record(closed, time.perf_counter() - started)
+            closed_round = simulation.run_round()
+            record = simulation.record(closed_round, time.perf_counter() - started)
             evaluations.add(record, session.totals)
         simulation.finish()
     except RoundError as error:
@@ -183,9 +185,10 @@ def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, R
 def worker_processes(count: int) -> Iterator[Submit]:
     """Start `count` local worker processes, and yield a function that submits a job to them.
 
-    Each process is pinned to its share of the cores. It has its own pool, because all jobs of a
-    pool fail if one of its processes dies. A job whose process dies is tried once more.
-    The processes are terminated immediately if the block raises.
+    Each process is pinned to its share of the cores. Each also has its own pool, because all jobs
+    of a pool fail if one of the pool's processes dies. A job whose process dies is tried once more.
+
+    The processes are terminated immediately if the block raises an exception.
     """
     cores = usable_cores()
     is_terminated = Event()
@@ -193,7 +196,8 @@ def worker_processes(count: int) -> Iterator[Submit]:
     unrelated_processes = set(multiprocessing.active_children())  # started by the calling program
     per_thread = local()  # each thread drives one process
 
-    def new_pool() -> None:
+    def start_pool() -> None:
+        """Give the calling thread a new single-process pool, which the stack `pools` closes."""
         if not hasattr(per_thread, "cores"):
             per_thread.cores = next(core_shares)
         per_thread.pool = ProcessPoolExecutor(
@@ -213,17 +217,16 @@ def worker_processes(count: int) -> Iterator[Submit]:
             except BrokenProcessPool:
                 if is_terminated.is_set():
                     break
-                new_pool()
+                start_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
     with watchdog() as watchdog_variables, ExitStack() as pools:
-        os.environ.update(
-            watchdog_variables
-        )  # `multiprocessing` has no option for a worker's environment
+        # Workers inherit these variables, since `multiprocessing` cannot set their environment.
+        os.environ.update(watchdog_variables)
         for name in watchdog_variables:
             pools.callback(os.environ.pop, name)
 
-        threads = ThreadPoolExecutor(count, initializer=new_pool)
+        threads = ThreadPoolExecutor(count, initializer=start_pool)
         try:
             yield lambda job: threads.submit(compute_in_process, job)
         except BaseException:

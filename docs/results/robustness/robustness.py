@@ -54,8 +54,8 @@ def claims(results: StudyResults) -> Iterator[Claim]:
             for rule in axes["rule"]
         ]
         mean_change = np.mean([change.values for change in changes], axis=0)
-        stronger = sum(change.mean < -change.error for change in changes)
-        milder = sum(change.mean > change.error for change in changes)
+        stronger = sum(change.mean < -change.standard_error for change in changes)
+        milder = sum(change.mean > change.standard_error for change in changes)
         yield Claim(
             f"{data}: averaged over aggregators, the search beats the best default. It is stronger "
             f"by more than the standard error against {stronger} of {len(changes)}, "
