@@ -21,7 +21,7 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.attacks import ATTACKS, Shift
-from comlad.config import invalid, require
+from comlad.config import invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad_lab.study._cells import Cells
@@ -103,7 +103,7 @@ def with_strongest_attacks(
         if is_searched and variant.tables.get("devices", {}).get("byzantine"):
             searches.append(_MethodSearch(study, variant))
     if not searches:
-        raise invalid(
+        raise invalid_value_error(
             key="[devices] byzantine",
             value=0,
             requirement="must be at least 1",

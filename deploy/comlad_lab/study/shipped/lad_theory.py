@@ -213,7 +213,7 @@ def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, A
 
     plot = _draw(figure)
     plot.add_heading(title, formula)
-    plot.write(out / "curves.png")
+    plot.save_reproducibly(out / "curves.png")
 
     claims = [
         [fact.claim, "yes" if fact.holds else "**no**", fact.measured] for fact in figure.facts
