@@ -37,10 +37,10 @@ _BLAS_NAMES = {"openblas": "OpenBLAS", "mkl": "MKL", "blis": "BLIS", "flexiblas"
 
 @dataclass(frozen=True, slots=True)
 class Arithmetic:
-    """The `ArithmeticProbe.fingerprint` of a process, if known, and its `describe_build`."""
+    """Describes how a process rounds floating-point operations."""
 
-    fingerprint: bytes = b""
-    build: str = ""
+    fingerprint: bytes = b""  # from `ArithmeticProbe.fingerprint`; empty if unknown
+    build: str = ""  # the library versions and CPU type, from `describe_build`
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class ArithmeticProbe:
     local: LocalUpdate
 
     def subset_for(self, devices: Sequence[int]) -> int:
-        """A subset that both the server and the process of these devices have."""
+        """Return a data subset that both the server and the process of these devices have."""
         if is_on_devices(self.problem):
             return 0
         subsets = possible_subsets(self.local.coding, devices, self.local.device_count)
@@ -108,7 +108,7 @@ def describe_build() -> str:
     text = f"numpy {np.__version__}"
     libraries = [library for library in threadpool_info() if library["user_api"] == "blas"]
     if libraries:
-        # The wheels of SciPy bundle a second BLAS.
+        # Prefer numpy's BLAS, because the wheels of SciPy bundle a second one.
         blas = max(libraries, key=lambda library: "numpy" in library["filepath"])
         name = _BLAS_NAMES.get(blas["internal_api"], blas["internal_api"])
         text += f" with {name}"

@@ -1,4 +1,8 @@
-"""Byzantine devices: apply an attack to a round, simulating honest devices if it needs them."""
+"""Byzantine devices: apply an attack to a round.
+
+An *omniscient* attack reads the updates of the honest devices. If those devices run in different
+processes, the attacker simulates them. A *slot* is the position of a device in its `DeviceGroup`.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,8 +31,8 @@ from comlad.rounds._states import NO_STATE, DeviceStates
 AttackTarget = Literal["update", "message"]
 
 _NEEDS_EXPERIMENT = "pass the server's experiment file to comlad-byzantine with --experiment FILE"
-# The name, in an honest device's attack state, of its latest update as attackers see it.
-_OVERHEARD = "overheard"
+# The key under which an honest device's attack state holds its latest update, for attackers to see.
+_RECORDED_UPDATE = "overheard"
 
 
 @dataclass(frozen=True)
@@ -53,10 +57,17 @@ def device_group(
     options: AttackOptions | None = None,
     secrets: Secrets | None = None,
 ) -> DeviceGroup:
-    """Create the devices of a process, given their random keys by id and in slot order.
+    """Create the devices of a process.
 
-    All are honest without an `attack`. Without `secrets`, all are Byzantine in every round.
-    Raises ConfigError if an omniscient attacker cannot read the data of all devices.
+    Args:
+        method: The device stages of each round.
+        keys: The random key of each device by id, in the order of the slots.
+        attack: The attack; None if all devices are honest.
+        options: When the attack is active, and which vector it replaces.
+        secrets: Tells which devices are Byzantine. Without it, all devices attack in every round.
+
+    Raises:
+        ConfigError: An omniscient attacker cannot read the data of all devices.
     """
     group = DeviceGroup(method, tuple(keys), tuple(keys.values()))
     if attack is not None:
@@ -65,9 +76,10 @@ def device_group(
         if attacker.is_omniscient and secrets is not None:
             method = attacker.full_method
         group = replace(group, method=method, attacker=attacker)
-        if attacker.factor is None:  # lazy gradients support scaling, but no other attack
+        if attacker.scale_factor is None:  # lazy gradients support scaling, but no other attack
             return group
 
+    # Lazy gradients compute only the coordinates that the compressor reads.
     if sends_gradients(method.estimator) and _is_data_independent(method):
         lazy_method = replace(method, local=method.local.with_lazy_gradients())
         return replace(group, method=lazy_method)
@@ -93,7 +105,7 @@ def with_recorded_updates(group: DeviceGroup) -> DeviceGroup:
     target = cast("_Attacker", group.attacker).target
 
     def intercept(participants: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
-        return _Overheard(participants, target)
+        return _UpdateRecorder(participants, target)
 
     return replace(group, attacker=intercept)
 
@@ -103,11 +115,15 @@ def with_cache_view(
 ) -> DeviceGroup:
     """Show a group's omniscient attack the cached updates instead of this round's honest updates.
 
-    `states` are those of the `with_recorded_updates` devices after their cached updates. `staleness` has an
-    entry for each honest cached update, in ascending order of device id.
+    Args:
+        group: The devices, including the attack.
+        states: The devices' states after their cached updates, from `with_recorded_updates`.
+        staleness: The age in rounds of each honest cached update, in ascending order of device id.
     """
-    devices = [device for device in staleness if _OVERHEARD in states.get(device, NO_STATE).attack]
-    vectors = [states[device].attack[_OVERHEARD] for device in devices]
+    devices = [
+        device for device in staleness if _RECORDED_UPDATE in states.get(device, NO_STATE).attack
+    ]
+    vectors = [states[device].attack[_RECORDED_UPDATE] for device in devices]
     cached = HonestVectors(
         partial(np.array, vectors),
         staleness=[staleness[device] for device in devices],
@@ -118,7 +134,7 @@ def with_cache_view(
 
 
 def default_target(estimator: Estimator) -> AttackTarget:
-    """The target "update", unless error feedback into the model would undo the attack."""
+    """Return "update", or "message" if error feedback into the model would undo the attack."""
     return "message" if keeps_own_model(estimator) else "update"
 
 
@@ -136,20 +152,26 @@ class _Attacker:
         self.is_omniscient = bool(getattr(attack, "uses_honest_vectors", False))
         self.has_state = isinstance(attack, StatefulAttack)
         self.poisons_data = isinstance(attack, PoisonsData)
-        self.factor: float | None = None  # set if the attack only scales a device's own vector
-        scales = can_use_shortcut(type(attack), "__call__", "own_factor")
-        if scales and not (self.has_state or self.poisons_data):
-            self.factor = getattr(attack, "own_factor", None)
+        self.scale_factor: float | None = (
+            None  # set if the attack only scales a device's own vector
+        )
+        only_scales = can_use_shortcut(type(attack), "__call__", "own_factor")
+        if only_scales and not (self.has_state or self.poisons_data):
+            self.scale_factor = getattr(attack, "own_factor", None)
         # The clean and the poisoned objective, by the extra arguments of `PoisonsData.poisoned`.
         self._poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = {}
 
     def __call__(self, group: DeviceGroup, plan: Assignment, states: DeviceStates) -> Interceptor:
         return _AttackedRound(self, group, plan, states)
 
-    def poisoned(self, clean: Objective, rank: int, attackers: int) -> Objective:
-        """The objective of the attacker with this rank; cached, since it may copy the data."""
+    def poisoned_objective(self, clean: Objective, rank: int, attacker_count: int) -> Objective:
+        """Return an attacker's objective. It is cached, because poisoning may copy the data.
+
+        `rank` is the attacker's position among the Byzantine ids. It matters only if the attack
+        divides a backdoor trigger among the attackers.
+        """
         divides_trigger = getattr(self.attack, "divides_trigger", False)
-        trigger_part = (rank, attackers) if divides_trigger else ()
+        trigger_part = (rank, attacker_count) if divides_trigger else ()
         if trigger_part in self._poisoned:
             source, poisoned = self._poisoned[trigger_part]
             if source is clean:
@@ -164,6 +186,7 @@ class _Attacker:
         """The method with the data of all subsets; raises ConfigError if it cannot be read."""
         local = self.method.local
         sizes = getattr(local.objective, "sizes", None)
+        # A subset that the server has not sent is empty.
         if sizes is None or sizes.min() > 0:
             return self.method
         if self.secrets is None:
@@ -171,7 +194,8 @@ class _Attacker:
             raise ConfigError(f"{message}; {_NEEDS_EXPERIMENT}", key="attack", code="missing")
 
         objective = self.secrets.load_objective()
-        if not _has_same_gradients(objective, local.objective, subsets=sizes.nonzero()[0]):
+        received_subsets = np.flatnonzero(sizes)
+        if not _has_same_gradients(objective, local.objective, received_subsets):
             message = "[problem] has different data here than on the server; use the same data"
             raise ConfigError(message, key="problem", code="mismatch")
         return replace(self.method, local=replace(local, objective=objective))
@@ -194,7 +218,7 @@ class _AttackedRound(Interceptor):
         schedule = self.attacker.schedule
         self._byzantine = set(group.devices) if secrets is None else secrets.byzantine(round)
         # The Byzantine devices of this group that attack in this round.
-        self._active = {
+        self._attacking = {
             device
             for device, key in zip(group.devices, group.keys, strict=True)
             if device in self._byzantine and schedule.is_active(round, device, key)
@@ -203,8 +227,8 @@ class _AttackedRound(Interceptor):
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
-        self._batch = batch
-        if not (self.attacker.poisons_data and self._active):
+        self._batch = batch  # `_apply` later shows the attack its subsets and samples
+        if not (self.attacker.poisons_data and self._attacking):
             return local(batch, states)
 
         # Devices that train on the same objective are computed together.
@@ -229,9 +253,9 @@ class _AttackedRound(Interceptor):
         byzantine = sorted(self._byzantine)
         objectives = []
         for device in self.group.devices:
-            if device in self._active:
+            if device in self._attacking:
                 rank = byzantine.index(device)
-                objectives.append(self.attacker.poisoned(clean, rank, len(byzantine)))
+                objectives.append(self.attacker.poisoned_objective(clean, rank, len(byzantine)))
             else:
                 objectives.append(clean)
         return objectives
@@ -248,17 +272,20 @@ class _AttackedRound(Interceptor):
         return self.group.compress(self.plan, attacked)
 
     def _attack(self, honest: Sequence[Vector], visible: Sequence[Message]) -> list[Message]:
-        """Replace the Byzantine slots' entries of `visible`, which an omniscient attack sees.
+        """Return the message of each slot, after the attack has replaced the Byzantine ones.
 
-        `honest` has the vector that each slot would compress if it were honest.
+        Args:
+            honest: The vector that each slot would compress if it were honest.
+            visible: The honest message of each slot, in the form that an omniscient attack sees.
         """
         slots = self._attack_slots()
-        factor = self.attacker.factor
+        factor = self.attacker.scale_factor
         attacked: Mapping[int, Message]
         if factor is not None:
             attacked = {slot: factor * honest[slot] for slot in slots}
         else:
-            attacked = self._apply_with_retry(slots, honest, self._others(honest, visible))
+            honest_vectors = self._visible_honest_vectors(honest, visible)
+            attacked = self._apply_with_retry(slots, honest, honest_vectors)
         return [attacked.get(slot, message) for slot, message in enumerate(visible)]
 
     def _attack_slots(self) -> list[int]:
@@ -266,35 +293,38 @@ class _AttackedRound(Interceptor):
         attacker = self.attacker
         devices = self.group.devices
         if not attacker.has_state:
-            return [slot for slot, device in enumerate(devices) if device in self._active]
+            return [slot for slot, device in enumerate(devices) if device in self._attacking]
         if attacker.secrets is not None and attacker.secrets.devices.redraw:
             return list(range(len(devices)))  # any device may attack in a later round
         return [slot for slot, device in enumerate(devices) if device in self._byzantine]
 
     def _apply_with_retry(
-        self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
+        self, slots: Sequence[int], honest: Sequence[Vector], honest_vectors: HonestVectors
     ) -> dict[int, Message]:
         """Apply the attack, and try again with repeated vectors if the cache has too few."""
         try:
-            return self._apply(slots, honest, others)
+            return self._apply(slots, honest, honest_vectors)
         except ConfigError:
             secrets = self.attacker.secrets
             if self.cached is None or secrets is None:
                 raise
             # Some attacks require an honest majority, which the cache lacks in early rounds.
             honest_count = secrets.devices.count - secrets.devices.byzantine_count
-            rows = np.arange(honest_count) % len(others)
-            return self._apply(slots, honest, HonestVectors(lambda: others[rows]))
+            rows = np.arange(honest_count) % len(honest_vectors)
+            return self._apply(slots, honest, HonestVectors(lambda: honest_vectors[rows]))
 
-    def _others(self, honest: Sequence[Vector], visible: Sequence[Message]) -> HonestVectors:
+    def _visible_honest_vectors(
+        self, honest: Sequence[Vector], visible: Sequence[Message]
+    ) -> HonestVectors:
         """The honest vectors that the attack sees. The group's vectors replace an empty cache."""
         if self.cached is not None:
-            if self.cached.staleness:
+            has_cached_updates = bool(self.cached.staleness)
+            if has_cached_updates:
                 return self.cached
             return HonestVectors(partial(np.array, honest))
 
         attacker = self.attacker
-        simulate: Callable[[], Vector] = partial(self._honest_vectors, visible)
+        simulate: Callable[[], Vector] = partial(self._compute_honest_vectors, visible)
         if attacker.is_omniscient and attacker.secrets and attacker.method.state.on_devices:
             # Simulated states must advance in every round, even if the attack reads no vector.
             vectors = simulate()
@@ -311,7 +341,7 @@ class _AttackedRound(Interceptor):
         return [device for device in participants if device not in self._byzantine]
 
     def _apply(
-        self, slots: Sequence[int], honest: Sequence[Vector], others: HonestVectors
+        self, slots: Sequence[int], honest: Sequence[Vector], honest_vectors: HonestVectors
     ) -> dict[int, Message]:
         """Show each slot's view to the attack, and return the messages of the active slots."""
         attacker = self.attacker
@@ -322,14 +352,14 @@ class _AttackedRound(Interceptor):
         compressors = method.compressors(plan.full_round, plan.starts_fresh())
 
         permutation = plan.permutation
-        participants = None
+        participant_count = None
         if secrets is not None:
             if permutation is None:
                 _, permutation = draw_tasks(method, secrets.seed, plan.round)
             if self.cached is None:
-                participants = secrets.devices.participants
+                participant_count = secrets.devices.participants
             else:
-                participants = len(others) + secrets.devices.byzantine_count
+                participant_count = len(honest_vectors) + secrets.devices.byzantine_count
 
         def compress(slot: int, vector: Vector) -> Payload:
             rng = partial(device_generator, keys[slot], Purpose.COMPRESSION, plan.round)
@@ -354,14 +384,14 @@ class _AttackedRound(Interceptor):
                 compressor=compressors[slot],
                 compress=partial(compress, slot),
                 generator=partial(device_generator, keys[slot], Purpose.ATTACK, plan.round),
-                honest_vectors=others,
+                honest_vectors=honest_vectors,
                 state=self.states.get(device, NO_STATE).attack,
                 samples=self._batch.samples_of(slot),
-                participants=participants,
+                participants=participant_count,
             )
             try:
-                if device in self._active:
-                    messages[slot] = _checked(attacker.attack, view, plan.mask_key(slot))
+                if device in self._attacking:
+                    messages[slot] = _call_attack(attacker.attack, view, plan.mask_key(slot))
                 if attacker.has_state:
                     attack_states[device] = cast("StatefulAttack", attacker.attack).next_state(view)
             except ComladError:
@@ -371,8 +401,8 @@ class _AttackedRound(Interceptor):
         self.attack_states = attack_states
         return messages
 
-    def _honest_vectors(self, visible: Sequence[Message]) -> Vector:
-        """The vectors of all honest participants in order of id, shape (H, width).
+    def _compute_honest_vectors(self, visible: Sequence[Message]) -> Vector:
+        """Return a matrix with the vector of each honest participant as a row, in order of id.
 
         Devices in other processes are simulated as if they took all local steps, and all their
         replies were accepted. A device of this group is simulated only if it has deviated from
@@ -387,7 +417,9 @@ class _AttackedRound(Interceptor):
             honest_ids = list(participants)
 
         messages = self._reusable_messages(visible)
-        skipped = messages.keys() | secrets.always_byzantine.difference(honest_ids)
+        # With [devices] redraw, an attacker may be honest later, so its state must advance too.
+        never_needed = secrets.always_byzantine.difference(honest_ids)
+        skipped = messages.keys() | never_needed
         to_simulate = [device for device in participants if device not in skipped]
         if to_simulate:
             simulated = self._simulate(to_simulate, secrets)
@@ -466,11 +498,11 @@ class _Listener(Interceptor):
         self.vectors = vectors
         if keeps_own_model(self.estimator):
             return vectors
-        return [None] * len(vectors)
+        return [None] * len(vectors)  # None means no reply, so nothing is compressed
 
 
 @dataclass(eq=False)
-class _Overheard(Interceptor):
+class _UpdateRecorder(Interceptor):
     """Keeps honest updates in the attack state, so that they are rolled back and saved with it."""
 
     group: DeviceGroup
@@ -478,13 +510,13 @@ class _Overheard(Interceptor):
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
         pairs = zip(self.group.devices, vectors, strict=True)
-        self.attack_states = {device: {_OVERHEARD: vector.copy()} for device, vector in pairs}
+        self.attack_states = {device: {_RECORDED_UPDATE: vector.copy()} for device, vector in pairs}
         return vectors
 
     def messages(self, residuals: Sequence[Message], payloads: Payloads) -> Payloads:
         if self.target == "message":
             for state, payload in zip(self.attack_states.values(), payloads, strict=True):
-                cast("Payload", payload).write_to(state[_OVERHEARD])
+                cast("Payload", payload).write_to(state[_RECORDED_UPDATE])
         return payloads
 
 
@@ -499,7 +531,7 @@ def _has_same_gradients(loaded: Objective, received: Objective, subsets: NDArray
     return np.allclose(actual, expected, rtol=1e-3, equal_nan=True)
 
 
-def _checked(attack: Attack, view: View, mask_key: bytes) -> Message:
+def _call_attack(attack: Attack, view: View, mask_key: bytes) -> Message:
     """Call an attack, and raise AttackError if its result is inconsistent."""
     message = attack(view)
     if message is None:

@@ -89,14 +89,14 @@ class DeviceGroup:
         return local.minibatches.add_to(batch, local.objective)
 
     def draws(self, assignment: Assignment, slots: Sequence[int]) -> list[Draws]:
-        """The random draws with which some devices compress; they restart in every call."""
+        """Return the compression randomness of these slots. Every call gives the same draws."""
         restart = generator_resetter(self._generator, Purpose.COMPRESSION, assignment.round)
         return [
             Draws(partial(restart, self.keys[slot]), assignment.mask_key(slot)) for slot in slots
         ]
 
     def compress(self, assignment: Assignment, messages: Sequence[Message]) -> Payloads:
-        """Compress the vectors among the messages of all slots; pass on the others."""
+        """Compress each slot's message if it is a vector. Payloads and None stay unchanged."""
         compressors = self.method.compressors(assignment.full_round, assignment.starts_fresh())
         payloads: list[Any] = list(messages)
         vector_slots = [
@@ -112,6 +112,7 @@ class DeviceGroup:
 
     @cached_property
     def _generator(self) -> Generator:
+        """A reusable generator. Its seed is irrelevant, because `draws` resets it before use."""
         return device_generator(self.keys[0], Purpose.COMPRESSION, 0)
 
 
@@ -123,7 +124,7 @@ class DeviceRound(NamedTuple):
     residuals: Sequence[Message]  # the inputs of the compressor
     payloads: Payloads
     pending: Sequence[StateVectors]  # the estimator states before they account for the message
-    trained: Sequence[StateVectors]  # the new optimizer states
+    optimizer_states: Sequence[StateVectors]  # after the local steps
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """A device's estimator and optimizer state after it has sent this payload."""
@@ -132,9 +133,10 @@ class DeviceRound(NamedTuple):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
             payload.write_to(decoded)
             residual = self.residuals[slot]
-            compressed = residual if isinstance(residual, np.ndarray) else decoded
-            state = self.method.estimator.commit(compressed, decoded, state)
-        optimizer_state = self.trained[slot]
+            # An attack may have supplied a finished payload, which has no uncompressed vector.
+            uncompressed = residual if isinstance(residual, np.ndarray) else decoded
+            state = self.method.estimator.commit(uncompressed, decoded, state)
+        optimizer_state = self.optimizer_states[slot]
         if not optimizer_state:
             return state
         return {**state, **optimizer_state}
@@ -151,11 +153,12 @@ def run_devices(
     """Run the device stages for all slots, given each device's state before the round."""
     method = group.method
     estimator = method.estimator
-    gradients, trained = interceptor.compute(method.local, group.tasks(assignment), states)
+    gradients, optimizer_states = interceptor.compute(method.local, group.tasks(assignment), states)
     if assignment.max_staleness and assignment.last_accepted is not None:
         # In an asynchronous run, a momentum decays once per round rather than once per reply.
         for gradient, accepted in zip(gradients, assignment.last_accepted, strict=True):
-            if accepted.next_round:
+            has_accepted_reply = accepted.next_round > 0
+            if has_accepted_reply:
                 accepted_round = accepted.next_round - 1
                 gradient.elapsed = assignment.round - accepted_round
             else:
@@ -179,7 +182,7 @@ def run_devices(
         residuals=residuals,
         payloads=group.compress(assignment, residuals),
         pending=pending,
-        trained=trained,
+        optimizer_states=optimizer_states,
     )
 
 
@@ -207,7 +210,8 @@ def device_messages(
     for device, simulated in interceptor.simulated.items():
         after[device] = DeviceState(estimator={}, attack={}, simulated=simulated)
     for device, state in zip(group.devices, new_states, strict=True):
-        if state or device in interceptor.attack_states or device in after:
+        has_state = bool(state) or device in interceptor.attack_states
+        if has_state or device in after:  # an empty state must still replace an earlier one
             after[device] = DeviceState(
                 estimator=state,
                 attack=interceptor.attack_states.get(device, {}),

@@ -46,8 +46,9 @@ class Secrets:
         hint = "use the same experiment file as the server"
         requirement = f"must be {device_count}"
         require(count == device_count, "[devices] count", count, requirement, hint, code="mismatch")
-        has_keys = all(self.keys[device] == key for device, key in keys.items())
-        require(has_keys, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
+        # The keys are derived from the seed.
+        keys_match = all(self.keys[device] == key for device, key in keys.items())
+        require(keys_match, "seed", self.seed, "must be the server's seed", hint, code="mismatch")
 
         if self.devices.redraw:
             return
@@ -63,7 +64,8 @@ def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[
     if isinstance(devices.byzantine, tuple):
         return frozenset(devices.byzantine)
     rng = server_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
-    return frozenset(rng.permutation(devices.count)[: devices.byzantine].tolist())
+    shuffled_ids = rng.permutation(devices.count)
+    return frozenset(shuffled_ids[: devices.byzantine].tolist())
 
 
 def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Groups, _Groups]:

@@ -1,4 +1,10 @@
-"""The server's state between rounds, and the plan that it broadcasts at the start of a round."""
+"""The server's state between rounds, and the plan that it broadcasts at the start of a round.
+
+Notation: t is the round, N the number of devices, Q the number of model parameters, and B the
+number of buffer values (untrained state, such as batch norm statistics). The training data is split
+into N *subsets*. A *task* is a row of the task matrix, which selects the d subsets that a device
+trains on.
+"""
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -19,7 +25,7 @@ from comlad.steps import StepState
 _Indices = NDArray[np.intp]
 _Ids = tuple[int, ...]
 
-# A key in the metadata of a plan's field: the field is not saved, as only the broadcast needs it.
+# The metadata key that marks a field of the plan as needed only for the broadcast, and not saved.
 BROADCAST_ONLY = "broadcast_only"
 
 
@@ -37,8 +43,8 @@ class LastAccepted(NamedTuple):
 class CachedUpdate(NamedTuple):
     """A device's latest accepted update, as the aggregator receives it."""
 
-    round: int  # of the model at which it was computed
-    values: Vector  # shape (width,), or that of `indices`
+    round: int  # the round from whose model the update was computed
+    values: Vector  # shape (width,), or the shape of `indices` for a sparse update
     indices: NDArray[Any] | None = None  # ascending; None for a dense vector
     buffers: Vector | None = None  # shape (B,); None if the model has none
 
@@ -157,7 +163,7 @@ class RoundPlan(Assignment):
         return Assignment(**values)
 
 
-_ASSIGNMENT_FIELDS = tuple(each.name for each in fields(Assignment))
+_ASSIGNMENT_FIELDS = tuple(assignment_field.name for assignment_field in fields(Assignment))
 
 Plans = Mapping[int, RoundPlan]  # by round
 
@@ -209,7 +215,7 @@ def plan_round(
 
 
 def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
-    """Draw T and p_t of a round exactly as `plan_round` does; both have shape (N,)."""
+    """Draw a round's tasks and permutation exactly as `plan_round` does; both have shape (N,)."""
     rng = server_generator(seed, RandomStream.PLAN, round)
     return method.coding.draw(method.device_count, rng)
 

@@ -72,11 +72,17 @@ class Replies:
     def accept_all(
         self, replies: Sequence[Reply], steps: Sequence[int] = (), buffers: Sequence[bytes] = ()
     ) -> dict[int, Exception]:
-        """Validate replies and accept the valid ones. Returns the errors by position, ascending.
+        """Validate replies and accept the valid ones.
 
-        The caller must `reject` the devices of the failed replies. An error is a MessageError
-        unless a custom compressor or a hook has a bug, which must not lose the other replies.
-        `steps` has the `Payload.steps` that each reply claims, and `buffers` its `Payload.buffers`.
+        Args:
+            replies: The device id, value bytes and index bytes of each reply.
+            steps: The `Payload.steps` of each reply. 0 or an empty sequence means all local steps.
+            buffers: The `Payload.buffers` of each reply; empty if no reply has any.
+
+        Returns:
+            The error of each failed reply, keyed by its position in `replies`, in ascending order.
+            The caller must `reject` these devices. An error is a MessageError, unless a custom
+            compressor or a hook has a bug. Even then, the other replies are accepted.
         """
         errors: dict[int, Exception] = {}
         seen: set[int] = set()
@@ -181,7 +187,8 @@ class Replies:
         compressor = self.compressors[devices[0]]
         width = self.method.width
         masks: list[Any] = [None] * len(devices)
-        if self.plan.mask_key(0):  # indices that follow from a key in the plan are not sent
+        has_mask_keys = bool(self.plan.mask_key(0))  # either all devices have a key, or none has
+        if has_mask_keys:  # the indices follow from the key, so replies omit them
             keys = [self.plan_of(device).mask_key(device) for device in devices]
             masks = [mask_for(compressor, width, key) for key in keys]
         payloads = read_all(compressor, sent, width, masks)
@@ -218,4 +225,4 @@ def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
             problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
             reason = f"value {position} of the reply {problem} ({value})"
             raise MessageError(reason, key="values", code="not-finite")
-        release(values)
+        release(values)  # keeps resident memory low if the values are mapped from a file

@@ -19,8 +19,9 @@ from comlad.rounds._replies import Replies
 class Outcome:
     """The result of a round.
 
-    `distances` has ‖v_i − g_t‖ by device id, infinite or NaN on overflow. It is empty if distances
-    were not measured, the round was skipped, or a gradient code was decoded.
+    `distances` maps each device id to the Euclidean distance of its update from the aggregate,
+    which is infinite or NaN on overflow. It is empty if distances were not measured, the round was
+    skipped, or a gradient code was decoded.
     """
 
     skipped: str | None = None  # the reason why the model did not change
@@ -48,8 +49,8 @@ def close_round(
     if isinstance(tally, TooFew):
         return state, Outcome(skipped=tally.reason)
 
-    # `advanced` has the estimator states that become valid if the round makes a step.
-    vectors, advanced = replies.updates.take(state, tally.devices)
+    # The new estimator states become valid only if the round makes a step.
+    vectors, state_if_stepped = replies.updates.take(state, tally.devices)
     result = method.aggregator(vectors, _aggregator_input(state, replies, tally, measure=measure))
     del vectors  # free them before the step allocates a model
 
@@ -81,7 +82,7 @@ def close_round(
         state.sent, state.model, stepped, round=plan.round, mask_key=plan.common_mask_key
     )
     new_state = replace(
-        advanced,
+        state_if_stepped,
         model=stepped.model,
         aggregate=result.for_next_round,
         aggregator_state=result.state,

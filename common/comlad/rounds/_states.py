@@ -47,7 +47,8 @@ NO_STATE = DeviceState({}, {})
 # A device keeps the state after its latest reply and those before the last two rounds, because the
 # server may send round r + 1 before it announces a checkpoint of round r.
 _RECENT_STATES = 3
-# An honest server keeps two. A hostile one could fill memory and disk by announcing every round.
+# An honest server keeps two checkpoints. Without a limit, a hostile server could fill a device's
+# memory and disk by announcing a checkpoint in every round.
 _MAX_CHECKPOINTS = 4
 
 # By device id; devices without state are omitted.
@@ -71,7 +72,9 @@ def states_after_round(
         old = before.get(device, NO_STATE)
         states[device] = new
         next_round = server_state.last_accepted.get(device, LastAccepted()).next_round
-        if new is old and next_round:  # the device did not participate, and keeps its state
+        has_accepted_reply = next_round > 0
+        has_participated = new is not old
+        if has_accepted_reply and not has_participated:
             continue
 
         if earlier_rounds and device in earlier_rounds:
@@ -79,8 +82,10 @@ def states_after_round(
         else:
             is_accepted = next_round == server_state.round
         if not is_accepted and new.estimator:
-            # With Byz-VR-MARINA a device that missed a step starts again without a state.
-            states[device] = new.rolled_back(old.estimator if next_round else {})
+            # With Byz-VR-MARINA, the server forgets the last accepted reply of a device that has
+            # missed a step. The device then starts again without a state.
+            estimator_state = old.estimator if has_accepted_reply else {}
+            states[device] = new.rolled_back(estimator_state)
         if device in missing:
             states[device] = states[device]._replace(attack=old.attack)
     return states
@@ -121,18 +126,19 @@ class StateHistory:
             return self._latest, ()
 
         states = dict(self._latest)
-        lost = []
+        lost_slots = []
         for slot, device in enumerate(devices):
             accepted = assignment.last_accepted[slot]
-            estimator = self._state_after(accepted, device, layout.estimator)
-            if estimator is None:
-                lost.append(slot)
-                estimator = {}
+            accepted_state = self._state_after(accepted, device, layout.estimator)
+            if accepted_state is None:
+                lost_slots.append(slot)
+                accepted_state = {}
             newest = self._latest.get(device, NO_STATE)
-            both_empty = not newest.estimator and not estimator
-            if newest.estimator is not estimator and not both_empty:
-                states[device] = newest.rolled_back(estimator)
-        return states, tuple(lost)
+            both_empty = not newest.estimator and not accepted_state
+            is_newest_accepted = newest.estimator is accepted_state or both_empty
+            if not is_newest_accepted:
+                states[device] = newest.rolled_back(accepted_state)
+        return states, tuple(lost_slots)
 
     def recover(self, device: int, accepted: LastAccepted, state: StateVectors) -> None:
         """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
@@ -180,6 +186,8 @@ class StateHistory:
             if state is old and device not in accepted:
                 continue
             entries = self._entries.setdefault(device, {})
+            # Overwrite the newest entry with the state that the device actually started from, which
+            # differs if the previous reply was not accepted.
             newest_round = next(reversed(entries), 0)
             entries[newest_round] = _Entry(old, accepted.get(device))
             entries[assignment.round + 1] = _Entry(state, replies.get(device))
@@ -190,7 +198,7 @@ class StateHistory:
         self._latest = dict(after)
         self._next_round = assignment.round + 1
         self._recovery_rounds |= dict.fromkeys(self._recovered, assignment.round)
-        self._recovered.clear()  # they are in `before`
+        self._recovered.clear()  # the recovered states were in `before`, and are now entries
 
     def to_json(self, name_of: Callable[[NDArray[Any]], str]) -> dict[str, Any]:
         """The history after `add` as a JSON object, with names in place of its vectors."""
@@ -252,7 +260,8 @@ class StateHistory:
         A recovery in such a round must be repeated too, so that the server records it again.
         """
         for device, entries in self._entries.items():
-            if self._recovery_rounds.get(device, -1) >= round:
+            recovery_round = self._recovery_rounds.get(device)
+            if recovery_round is not None and recovery_round >= round:
                 entries.clear()
             while entries and next(reversed(entries)) > round:
                 entries.popitem()

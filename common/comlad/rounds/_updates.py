@@ -93,12 +93,15 @@ class Updates(ABC):
         estimator = layout.estimator
         states = dict(state.estimator_states)
         checksums = dict.fromkeys(devices, 0)
-        if not aggregates_messages(estimator):
+        has_server_half = not aggregates_messages(estimator)
+        if has_server_half:
             for row, device in zip(vectors, devices, strict=True):
                 plan = self._plans[round_of(device)]
                 context = ServerContext(plan.full_round, state.aggregate)
                 row[:], new_state = estimator.reconstruct(row, states.get(device, {}), context)
-                if not np.isfinite(row).all():  # such a state would never be finite again
+                if not np.isfinite(row).all():
+                    # Such a state would never be finite again. Without an entry in `checksums`, the
+                    # reply does not become the device's last accepted one.
                     del checksums[device]
                     continue
                 checksums[device] = fingerprint(new_state, estimator.replicated) or 0

@@ -1,4 +1,4 @@
-"""The in-process drivers of the coordinator. They decide only when replies arrive."""
+"""Arrival sources: they tell the coordinator when the replies of simulated devices arrive."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -10,11 +10,16 @@ from comlad.runs import Participation
 from comlad.session._processes import SimulatedProcesses
 from comlad.session._rounds import OpenRound
 
+# The empty record that stands in for a recorded round if the run is not a replay.
 UNRECORDED = Participation()
 
 
 def may_proceed(coordinator: Coordinator, now: float | None = None) -> bool:
-    """Return True if the round may open or close; raises RoundError if the run must stop."""
+    """Send the coordinator a `Tick`, and return True if the round may open or close.
+
+    Raises:
+        RoundError: The run must stop.
+    """
     for action in coordinator.handle(events.Tick(), now):
         if isinstance(action, events.Stop):
             raise action.error
@@ -49,7 +54,7 @@ class ArrivalSource:
         return coordinator.handle(events.Planned(), self.now)
 
     def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
-        """Deliver replies until the round may close; `sent` are the processes that have it."""
+        """Deliver replies until the round may close. `sent` lists the recipients of its plan."""
         coordinator = network.coordinator
         network.receive(sent)
         coordinator.handle(events.Replied(sent))
@@ -59,7 +64,7 @@ class ArrivalSource:
             now = coordinator.next_wakeup()  # nothing else will arrive
 
     def local_steps(self, round: int) -> Mapping[int, int]:
-        """The number of steps of each device that [local] budget_s cuts short in a round."""
+        """Return the step count of each device that stops early because of [local] budget_s."""
         return {}
 
     def state(self) -> Mapping[str, Any]:
@@ -67,20 +72,21 @@ class ArrivalSource:
         return {}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue from a result of `state` that was not empty."""
+        """Continue from the values that `state()` returned. They must not be empty."""
 
 
 class RecordedArrivals(ArrivalSource):
     """Repeats the arrivals of a recorded run, including any change of [devices] max_staleness.
 
-    Each device is a process of its own, and is connected only in the rounds that it was sent. The
-    rounds open and close as recorded, so the coordinator is never asked.
+    Each device is a separate process, and is connected only in the rounds whose plan it received.
+    The record alone decides when rounds open and close, so the coordinator gets no `Tick`.
     """
 
     is_replay = True
 
     def __init__(self, rounds: Sequence[Participation]) -> None:
         self._rounds = rounds
+        # The step counts by the round in which they were computed, and then by device.
         self._steps: dict[int, dict[int, int]] = defaultdict(dict)
         for round, recorded in enumerate(rounds):
             for device, steps in recorded.steps.items():
@@ -99,9 +105,11 @@ class RecordedArrivals(ArrivalSource):
 
         everyone = set(range(coordinator.devices.count))
         sent = recorded.sent if recorded.max_staleness else everyone
-        # A device may fetch its lost state in the round in which its reply expires.
+        # A device that the record mentions, but that was not sent this round, is busy with an
+        # earlier one. It may appear only in `recovered`, if its reply expires in this round.
         mentioned = recorded.pending.union(recorded.arrived, recorded.rejected, recorded.recovered)
         busy = mentioned - sent
+        # `Dismissed` abandons an exchange, whereas `Left` keeps it open.
         coordinator.handle(events.Dismissed(everyone - busy))
         for device in busy:
             coordinator.handle(events.Left((device,)))
@@ -109,7 +117,7 @@ class RecordedArrivals(ArrivalSource):
         return recorded
 
     def broadcast(self, opened: OpenRound, coordinator: Coordinator) -> list[Action]:
-        """Also repeat the round's exclusions, rejections and reports."""
+        """Start the open round, and repeat its recorded exclusions, rejections and reports."""
         actions = super().broadcast(opened, coordinator)
         recorded = self._rounds[opened.plan.round]
         for device in recorded.excluded:
@@ -123,20 +131,23 @@ class RecordedArrivals(ArrivalSource):
         coordinator = network.coordinator
         recorded = self._rounds[network.opened.plan.round]
         accepted = recorded.accepted(coordinator.devices.count)
-        network.receive([group for group in coordinator.owed if not accepted.isdisjoint(group)])
+        senders = [process for process in coordinator.owed if not accepted.isdisjoint(process)]
+        network.receive(senders)
         coordinator.handle(events.Declined(network.devices.declined))
         self.end_exchanges(coordinator)
         if not recorded.max_staleness:
             network.count_empty_replies()
 
     def end_exchanges(self, coordinator: Coordinator) -> None:
-        """End the exchanges that did not outlast the open round, after its updates are received."""
+        """End all exchanges that the record does not list as pending.
+
+        Call this after the server has received the updates of the open round.
+        """
         cohort = coordinator.cohort
         assert cohort is not None
         recorded = self._rounds[cohort.round]
         arrived = recorded.accepted(coordinator.devices.count).union(recorded.arrived)
-        groups = [group for group in coordinator.owed if not arrived.isdisjoint(group)]
-        coordinator.handle(events.Replied(groups))
-        coordinator.handle(
-            events.Dismissed(cohort.with_status(ReplyStatus.BUSY) - recorded.pending)
-        )
+        senders = [process for process in coordinator.owed if not arrived.isdisjoint(process)]
+        coordinator.handle(events.Replied(senders))
+        abandoned = cohort.with_status(ReplyStatus.BUSY) - recorded.pending
+        coordinator.handle(events.Dismissed(abandoned))

@@ -20,15 +20,15 @@ from comlad.session._processes import SimulatedProcesses
 # A reply that is due when the round closes must not miss it because of a rounding error.
 _MARGIN_S = 1e-9
 # The interval between signs of progress, as for a device's Working messages.
-_PROGRESS_S = 10.0
-# A run ends if devices leave or return this often while it waits to open or close one round.
-_MAX_CHANGES = 10_000
+_PROGRESS_INTERVAL_S = 10.0
+# A run fails if devices leave or return this many times while it waits for a single round.
+_MAX_ABSENCE_CHANGES = 10_000
 # Simulated devices do not inflate their transfers, so all of their bytes count as progress.
 _UNLIMITED_BYTES = 2**62
 
 
 class SimulatedClock(ArrivalSource):
-    """Delivers replies when the links and computation times of a fleet would."""
+    """Delivers replies at the times that follow from the devices' links and computation speeds."""
 
     now: float
 
@@ -40,40 +40,41 @@ class SimulatedClock(ArrivalSource):
         self._processes = list(processes)
         self._has_begun = False
         self._absent: set[Process] = set()
-        self._next_change = 0.0  # the time at which a process next leaves or returns
-        self._changes = 0  # since the current round began
-        self._held: list[Process] = []  # attackers that reply at the last moment
+        self._next_absence_change = 0.0  # the time at which a process next leaves or returns
+        self._absence_change_count = 0  # since the current round began
+        self._withholding: list[Process] = []  # attackers that wait until the last moment to reply
 
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
         if not self._has_begun:
             self._connect(coordinator)
         departed = coordinator.roster.departed(round)
-        for process in [each for each in self._processes if departed.issuperset(each)]:
+        banned = [process for process in self._processes if departed.issuperset(process)]
+        for process in banned:
             self._processes.remove(process)
             self._disconnect(process, coordinator)
 
-        self._changes = 0
+        self._absence_change_count = 0
         self._update_absences(coordinator, round)
         while not may_proceed(coordinator, self.now):
-            self.now = self._next_change
+            self.now = self._next_absence_change
             self._update_absences(coordinator, round)
         return UNRECORDED
 
     def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
         coordinator = network.coordinator
-        self._start(network, sent)
+        self._start_exchanges(network, sent)
         while True:
-            if self._held and self._release_time(coordinator) <= self.now:
-                held = dict.fromkeys(self._held, self.now)
-                self._held = []
-                self._deliver(network, held)
+            if self._withholding and self._withholding_end(coordinator) <= self.now:
+                arrival_times = dict.fromkeys(self._withholding, self.now)
+                self._withholding = []
+                self._deliver(network, arrival_times)
             if may_proceed(coordinator, self.now):
                 break
             self._advance(network)
 
-        # If the round has closed without waiting for them, they send empty replies.
-        coordinator.handle(events.Replied(self._held), self.now)
-        self._held = []
+        # Attackers that are still withholding have missed the round, and send empty replies.
+        coordinator.handle(events.Replied(self._withholding), self.now)
+        self._withholding = []
 
     def local_steps(self, round: int) -> Mapping[int, int]:
         local = self._local
@@ -98,11 +99,13 @@ class SimulatedClock(ArrivalSource):
         self._absent &= known
         for process in {*coordinator.owed, *self._timeline.exchanges}:
             is_timed = process in self._timeline.exchanges or process in self._absent
-            if process not in known or process not in coordinator.owed or not is_timed:
+            can_continue = process in known and process in coordinator.owed and is_timed
+            if not can_continue:
                 self._disconnect(process, coordinator)
 
         present = [process for process in self._processes if process not in self._absent]
         coordinator.handle(events.Ready(present, resumes="reply"), self.now)
+        # Let the coordinator see the start of the run before any scheduled absence begins.
         may_proceed(coordinator, self.now)
 
     def _disconnect(self, process: Process, coordinator: Coordinator) -> None:
@@ -113,24 +116,27 @@ class SimulatedClock(ArrivalSource):
         """Move on to the next moment at which something happens, and pass on its events."""
         coordinator = network.coordinator
         round = network.opened.plan.round
-        interval_s = min(_PROGRESS_S, coordinator.devices.deadline_s or math.inf)
-        next_progress = (math.floor((self.now + _MARGIN_S) / interval_s) + 1) * interval_s
-        until = min(coordinator.next_wakeup(), self._release_time(coordinator), next_progress)
+        interval_s = min(_PROGRESS_INTERVAL_S, coordinator.devices.deadline_s or math.inf)
+        elapsed_intervals = math.floor((self.now + _MARGIN_S) / interval_s)
+        next_progress = (elapsed_intervals + 1) * interval_s
+        until = min(coordinator.next_wakeup(), self._withholding_end(coordinator), next_progress)
         if not coordinator.connected and not coordinator.awaited:
             until = math.inf  # only a returning process can end the pause
 
-        arrivals = self._next_arrivals(network, min(until + _MARGIN_S, self._next_change))
+        arrivals = self._next_arrivals(network, min(until + _MARGIN_S, self._next_absence_change))
         if arrivals:
             self._deliver(network, arrivals)
-        elif self._next_change <= until + _MARGIN_S:
-            self.now = self._next_change
-            self._start(network, network.send(self._update_absences(coordinator, round)))
+        elif self._next_absence_change <= until + _MARGIN_S:
+            self.now = self._next_absence_change
+            actions = self._update_absences(coordinator, round)
+            recipients = network.send(actions)
+            self._start_exchanges(network, recipients)
         else:
             self.now = max(self.now, until)
             if until == next_progress:
                 self._report_progress(coordinator)
 
-    def _start(self, network: SimulatedProcesses, processes: Sequence[Process]) -> None:
+    def _start_exchanges(self, network: SimulatedProcesses, processes: Sequence[Process]) -> None:
         """Put the exchanges of processes that were just sent the open round on the timeline."""
         if not processes:
             return
@@ -143,34 +149,42 @@ class SimulatedClock(ArrivalSource):
         if timing in ("first", "last"):
             attackers = byzantine_devices(coordinator.devices, fleet.seed, round)
 
-        first: list[Process] = []
+        instant_repliers: list[Process] = []
         for process in processes:
             if attackers.issuperset(process):
-                waiting = first if timing == "first" else self._held
-                waiting.append(process)
+                if timing == "first":
+                    instant_repliers.append(process)
+                else:
+                    self._withholding.append(process)
                 continue
-            seconds = [step_seconds[device] for device in coordinator.owed[process].devices]
-            compute_s = max(each * self._local.steps_in_budget(each) for each in seconds)
+
+            # The devices of a process compute in parallel.
+            step_times_s = [step_seconds[device] for device in coordinator.owed[process].devices]
+            compute_s = max(step_s * self._local.steps_in_budget(step_s) for step_s in step_times_s)
             down_bytes, up_bytes = network.message_bytes(process)
             self._timeline.start(process, Delivery(self.now, compute_s, up_bytes), down_bytes)
-        if first:
-            self._deliver(network, dict.fromkeys(first, self.now))
+        if instant_repliers:
+            self._deliver(network, dict.fromkeys(instant_repliers, self.now))
 
-    def _release_time(self, coordinator: Coordinator) -> float:
-        """The time at which the held attackers reply: the last at which they are sure to count."""
+    def _withholding_end(self, coordinator: Coordinator) -> float:
+        """Return the last time at which the withheld replies are sure to count."""
         cohort = coordinator.cohort
-        if not self._held or cohort is None:
+        if not self._withholding or cohort is None:
             return math.inf
-        others_are_busy = any(not cohort.sent.isdisjoint(each) for each in self._timeline.exchanges)
+        others_are_busy = any(
+            not cohort.sent.isdisjoint(process) for process in self._timeline.exchanges
+        )
         if coordinator.fixed_end == math.inf and not others_are_busy:
             return self.now
-        sent_at = min(coordinator.owed[process].sent_at for process in self._held)
+        sent_at = min(coordinator.owed[process].sent_at for process in self._withholding)
         return min(coordinator.fixed_end, sent_at + SILENCE_S)
 
     def _next_arrivals(self, network: SimulatedProcesses, until: float) -> dict[Process, float]:
-        """The times of the next replies, as many as arrive before the coordinator could react.
+        """Advance the timeline, and return the arrival times of the next batch of replies.
 
-        Delivering replies together is much faster than delivering them one by one.
+        A batch ends at the first reply that could change a decision of the coordinator. Delivering
+        batches is much faster than delivering replies one by one. This method also counts the bytes
+        of expired replies.
         """
         coordinator = network.coordinator
         devices = coordinator.devices
@@ -193,12 +207,14 @@ class SimulatedClock(ArrivalSource):
 
             are_current = all(exchange.round == cohort.round for exchange in exchanges)
             awaits_many = len(awaited) > max(devices.tolerated_per_round, 1)
-            if not (processes and are_current and awaits_many and is_before_end and is_grace_known):
+            round_stays_open = awaits_many and is_before_end and is_grace_known
+            if not (processes and are_current and round_stays_open):
                 return arrivals
 
     def _deliver(self, network: SimulatedProcesses, arrivals: Mapping[Process, float]) -> None:
         self.now = max(self.now, *arrivals.values())
-        self._start(network, network.deliver(arrivals))
+        recipients = network.deliver(arrivals)
+        self._start_exchanges(network, recipients)
 
     def _report_progress(self, coordinator: Coordinator) -> None:
         """Send the signs of life that a server would see from the busy processes."""
@@ -208,35 +224,37 @@ class SimulatedClock(ArrivalSource):
                 self._timeline.cancel(process, self.now)
                 coordinator.handle(events.Left(process), self.now)
                 continue
-            total_bytes = _UNLIMITED_BYTES - round(activity.remaining_bytes)  # only growth counts
+            # The coordinator reads only the growth of this count, so its offset is arbitrary.
+            total_bytes = _UNLIMITED_BYTES - round(activity.remaining_bytes)
             transfers[process] = events.Transfer(total_bytes, _UNLIMITED_BYTES)
             # A device sends its first Working message only after one interval.
             busy_s = self.now - coordinator.owed[process].sent_at
-            if activity.is_computing and busy_s + _MARGIN_S >= _PROGRESS_S:
+            if activity.is_computing and busy_s + _MARGIN_S >= _PROGRESS_INTERVAL_S:
                 coordinator.handle(events.Working(process), self.now)
         coordinator.handle(events.Measured(transfers), self.now)
 
     def _update_absences(self, coordinator: Coordinator, round: int) -> list[events.Action]:
         """Let processes leave or return if that is due, and return the resulting actions."""
-        self._changes += 1
-        if self.now == math.inf or self._changes > _MAX_CHANGES:
+        self._absence_change_count += 1
+        if self.now == math.inf or self._absence_change_count > _MAX_ABSENCE_CHANGES:
             reason = "too few devices are ever present for long enough; check their absences"
             raise RoundError(f"round {round}: {reason}", code="too-few-replies")
 
         actions: list[events.Action] = []
-        self._next_change = math.inf
+        self._next_absence_change = math.inf
         for process in self._processes:
             absences = self._fleet.computers[process[0]].absences
             if not absences:
                 continue
             leaves_at, returns_at = min(absence.next(self.now) for absence in absences)
             is_absent = leaves_at <= self.now + _MARGIN_S
-            self._next_change = min(self._next_change, returns_at if is_absent else leaves_at)
+            changes_at = returns_at if is_absent else leaves_at
+            self._next_absence_change = min(self._next_absence_change, changes_at)
 
             if is_absent and process not in self._absent:
                 self._absent.add(process)
                 self._timeline.cancel(process, self.now)
-                self._held = [each for each in self._held if each != process]
+                self._withholding = [other for other in self._withholding if other != process]
                 coordinator.handle(events.Left(process), self.now)
             elif not is_absent and process in self._absent:
                 self._absent.remove(process)

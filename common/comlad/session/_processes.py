@@ -15,20 +15,22 @@ from comlad.wire import encode_report, parse_report
 class SimulatedProcesses:
     """Performs the coordinator's actions, and passes replies to the server's inbox.
 
-    Bytes are counted for `processes`. A source of arrivals may present the devices to the
-    coordinator in different groups, such as all in one.
+    A *group* is a set of devices that the coordinator treats as one process. An `ArrivalSource` may
+    choose any groups, such as a single one for all devices. Bytes are always counted for the
+    `processes` that a networked run would have.
     """
 
     opened: OpenRound
     coordinator: Coordinator
     devices: SimulatedDevices
     updates: SimulatedUpdates
-    processes: Sequence[Process]  # those that have not been banned
-    models: dict[Process, int | None]  # the `Broadcast.model_id` that each has; updated in place
+    processes: Sequence[Process]  # without the banned processes
+    # The `Broadcast.model_id` of each process's current model. `send` updates it in place.
+    models: dict[Process, int | None]
     is_replay: bool
 
     def __post_init__(self) -> None:
-        self._count = self.coordinator.devices.count
+        self._device_count = self.coordinator.devices.count
         self._models_before = dict(self.models)
 
     def send(self, actions: Iterable[Action]) -> list[Process]:
@@ -41,7 +43,7 @@ class SimulatedProcesses:
             return groups
 
         opened = self.opened
-        devices = self._asked(groups)
+        devices = self._owing_devices(groups)
         processes = self._processes_of(devices)
         opened.broadcast.count_simulated(processes, self.models, opened.byte_count)
         self.models.update(dict.fromkeys(processes, opened.broadcast.model_id))
@@ -49,7 +51,7 @@ class SimulatedProcesses:
         return groups
 
     def message_bytes(self, process: Process) -> tuple[int, int]:
-        """The sizes of the Round and the Reply of a process that was just sent the open round."""
+        """Return the sizes of a process's `Round` and `Reply` messages, right after `send`."""
         opened = self.opened
         down = opened.broadcast.size(process, self._models_before[process])
         return down, self.updates.reply_bytes(process)
@@ -60,10 +62,11 @@ class SimulatedProcesses:
         The caller must then tell the coordinator that the groups have `Replied`.
         """
         owed = self.coordinator.owed
-        devices = self._asked([group for group in groups if not owed[group].is_expired])
+        devices = self._owing_devices([group for group in groups if not owed[group].is_expired])
         if declined := devices & self.devices.declined:
             self.coordinator.handle(events.Declined(declined))
-        self._receive(self.updates.receive(devices))
+        ready_devices = self.updates.receive(devices)
+        self._pass_to_inbox(ready_devices)
 
     def deliver(self, arrivals: Mapping[Process, float]) -> list[Process]:
         """Deliver replies at their times, and return the groups that are sent the open round."""
@@ -82,39 +85,42 @@ class SimulatedProcesses:
         cohort = self.opened.cohort
         asked = self._processes_of(cohort.sent)
         silent = [process for process in asked if cohort.arrived.isdisjoint(process)]
-        self.opened.inbox.receive_simulated(silent, [None] * self._count)
+        no_payloads = [None] * self._device_count
+        self.opened.inbox.receive_simulated(silent, no_payloads)
 
     def finish(self) -> None:
         """Compute and deliver the attacks that wait for the end of the round."""
         senders = self.updates.finish()
         if senders:
-            self._receive(senders)
+            self._pass_to_inbox(senders)
 
-    def _asked(self, groups: Iterable[Process]) -> set[int]:
+    def _owing_devices(self, groups: Iterable[Process]) -> set[int]:
         """The devices that owe a reply in these groups."""
         devices: set[int] = set()
         for group in groups:
             devices.update(self.coordinator.owed[group].devices)
         return devices
 
-    def _receive(self, devices: set[int]) -> None:
+    def _pass_to_inbox(self, devices: set[int]) -> None:
         computed = self.devices.payloads
-        payloads = [computed.get(i) if i in devices else None for i in range(self._count)]
+        payloads = [computed.get(i) if i in devices else None for i in range(self._device_count)]
         processes = self._processes_of(devices)
         self.opened.inbox.receive_simulated(processes, payloads)
         if self.devices.metrics:
             for process in processes:
-                self._report(process, devices)
+                self._send_report(process, devices)
 
-    def _report(self, process: Process, devices: set[int]) -> None:
-        """Send the Report that precedes the reply of these devices."""
+    def _send_report(self, process: Process, devices: set[int]) -> None:
+        """Send the `Report` message that precedes the reply, and consume the devices' metrics."""
         opened = self.opened
         computed = self.devices.metrics
         metrics = [computed.pop(i, {}) if i in devices else {} for i in process]
         if not any(metrics):
             return
 
-        round = opened.cohort.round_of(min(devices.intersection(process)))
+        # All devices of a process answer the same round.
+        first_sender = min(devices.intersection(process))
+        round = opened.cohort.round_of(first_sender)
         message = encode_report(round, metrics)
         opened.byte_count.add_message(Direction.UP, [process], len(message))
         if not self.is_replay:  # a replay uses the recorded reports
@@ -122,6 +128,6 @@ class SimulatedProcesses:
             opened.reports.update(reports)
 
     def _processes_of(self, devices: Set[int]) -> Sequence[Process]:
-        if len(devices) == self._count:
+        if len(devices) == self._device_count:
             return self.processes
         return [process for process in self.processes if not devices.isdisjoint(process)]

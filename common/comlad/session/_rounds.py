@@ -20,12 +20,13 @@ class OpenRound:
         self.plan = replies.plan
         self.cohort = replies.cohort
         self.estimator_states = state.estimator_states  # before the round, for devices to recover
-        self.discarded = state.discarded
-        self.reply_seconds: dict[tuple[int, ...], float] = {}  # since the broadcast, by stream
-        self.attack_sees_cache = False  # as in `Participation`
-        self.reports: dict[int, SiteReport] = {}
-        self.samples: Mapping[int, int] = {}  # the claims to record, as in `Participation`
-        self.held_out: Mapping[int, int] = {}
+        self.discarded = state.discarded  # the number of rounds that earlier rollbacks have undone
+        # The time from the broadcast to the reply, keyed by the device ids of each process.
+        self.reply_seconds: dict[tuple[int, ...], float] = {}
+        self.attack_sees_cache = False  # an omniscient attack reads the server's cached updates
+        self.reports: dict[int, SiteReport] = {}  # the metrics that devices have reported
+        self.samples: Mapping[int, int] = {}  # the claimed numbers of training samples
+        self.held_out: Mapping[int, int] = {}  # the claimed numbers of held-out samples
         self.byte_count = ByteCount(replies.method.device_count)
         self.inbox = Inbox(replies, self.byte_count)
 
@@ -42,7 +43,7 @@ class ClosedRound(NamedTuple):
     sites: SiteEvaluation | None = None  # the reports on the model that the round started from
 
     def participation(self) -> Participation:
-        """The outcome for each device, without the fields of hooks."""
+        """Return the record of what each device did. Hooks add their fields to it later."""
         cohort = self.opened.cohort
         timing = self.opened.replies.updates.timing()
         return Participation(

@@ -74,7 +74,7 @@ class Job(Protocol):
 
     @property
     def shares_initial_model(self) -> bool:
-        """True if devices can compute x_0 themselves."""
+        """True if devices can compute the initial model themselves."""
 
     @property
     def fleet(self) -> Fleet | None:
@@ -87,10 +87,10 @@ class Job(Protocol):
         """Create the devices' store of the states that hooks may fetch; None if none may."""
 
     def initial_model(self) -> Vector:
-        """x_0, shape (Q,)."""
+        """Return the initial model x_0, shape (Q,), where Q is the number of parameters."""
 
     def initial_buffers(self) -> Vector:
-        """The buffers of x_0, shape (B,)."""
+        """Return the initial model's B untrained values, such as batch norm statistics."""
 
     def plan_extras(self, state: ServerState) -> Mapping[str, Any]:
         """The extra fields of the plan of round `state.round`, as JSON values by name."""
@@ -116,7 +116,7 @@ class Job(Protocol):
         """The keys of summary.json that do not depend on the engine."""
 
 
-class _Recorded(NamedTuple):
+class _ResumableState(NamedTuple):
     """The resumable state of a run after one round."""
 
     state: ServerState
@@ -152,17 +152,18 @@ class Session:
             self.coordinator = job.coordinator(snapshot.samples(), snapshot.absent())
             saved = snapshot.hook_states()
             self.hooks = job.hooks(self.coordinator, self.state, saved)
-            self._initial: Metrics = snapshot.summary["initial"]
+            self._initial_metrics: Metrics = snapshot.summary["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
 
         self.is_resumable = True  # false once the model has diverged
-        # An evaluation may delay the addition of a record to the totals, so these two can differ.
         absent = () if snapshot is None else snapshot.absent()
         samples = self.coordinator.roster.samples
-        self._latest = self._capture(self.state, samples, absent)  # after the last new record
-        self._recorded = self._latest  # after the last round in the totals
-        self._evaluated: ServerState | None = None  # the model whose metrics are pending
-        # The plan from which the next broadcast may be a delta.
+        # The states after the last calls of `new_record` and of `add`. They differ while a record
+        # waits for its evaluation.
+        self._latest = self._capture(self.state, samples, absent)
+        self._recorded = self._latest
+        self._state_in_evaluation: ServerState | None = None  # the model whose metrics are pending
+        # The previous plan. The next broadcast may send only the difference from its model.
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
         self.plans: Plans = {}  # the plans that busy devices were sent
         self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
@@ -193,11 +194,14 @@ class Session:
         return self._recorded.state
 
     def replace_job(self, job: Job) -> None:
-        """Switch, before the first round, to a job that differs only in how it evaluates."""
-        self._initial = job.evaluate(self.state.model, buffers=self.state.buffers)
+        """Evaluate the initial model with this job, and use the job from now on.
+
+        Call this before the first round. The job may differ only in how it evaluates.
+        """
+        self._initial_metrics = job.evaluate(self.state.model, buffers=self.state.buffers)
         self._job = job
         self._selection = Selection(job.evaluation).after_server_evaluation(
-            self.state, self._initial
+            self.state, self._initial_metrics
         )
         self._latest = self._capture(self.state, self.coordinator.roster.samples)
         self._recorded = self._latest
@@ -210,9 +214,9 @@ class Session:
         Raises:
             RoundError: The devices would refuse the plan's extras.
         """
-        plan_extras = Extras.from_values(
-            self._job.plan_extras(self.state) if extras is None else extras
-        )
+        if extras is None:
+            extras = self._job.plan_extras(self.state)
+        plan_extras = Extras.from_values(extras)
         try:
             plan_extras.check(self.method.local.extra_fields)
         except MessageError as error:
@@ -248,7 +252,7 @@ class Session:
         self.state = stepped
         for hook in self.hooks:
             self.state = hook.revised(self.state, self._job.initial_model)
-        if self.state is not stepped:
+        if self.state is not stepped:  # a hook has replaced the model, as in a rollback
             norm = float(np.linalg.norm(self.state.model - before.model))
             outcome = replace(outcome, update_norm=norm)
         for hook in self.hooks:
@@ -299,7 +303,7 @@ class Session:
     def _site_evaluation(
         self, round: int, reports: Mapping[int, SiteReport], *, asked: _Ids, missing: _Ids, f: int
     ) -> SiteEvaluation:
-        """Select the reports on x_t of the devices that were asked and are not excluded."""
+        """Collect the reports on a round's model from the asked devices that are not excluded."""
         eligible = set(asked).difference(self.last_excluded)
         metrics = {
             device: report.metrics
@@ -332,9 +336,14 @@ class Session:
         return is_last or is_rolled_back or self._job.evaluation.is_due(rounds, self._job.rounds)
 
     def may_stop_after(self, closed: ClosedRound) -> bool:
-        """Return True if this round must be recorded before the next one opens."""
+        """Return True if the evaluation of this round may stop the run early.
+
+        Such a round must be recorded before the next one opens.
+        """
         evaluation = self._job.evaluation
-        stops_by_server = evaluation.patience is not None and evaluation.monitored in self._initial
+        stops_by_server = (
+            evaluation.patience is not None and evaluation.monitored in self._initial_metrics
+        )
         return stops_by_server and self.is_evaluation_due(closed)
 
     def new_record(
@@ -350,8 +359,8 @@ class Session:
         participation = closed.participation()
         for hook in self.hooks:
             participation = replace(participation, **hook.record())
-        # This covers a model that the devices' reports selected. `add` repeats it for the server's
-        # evaluations that are still pending.
+        # A rollback may have discarded the best model. `add` checks again, because a pending
+        # evaluation on the server may yet select a discarded model.
         self._selection = self._selection.after_rollback(participation.rollback)
         self._latest = self._capture(state, closed.samples, closed.absent)
 
@@ -383,12 +392,13 @@ class Session:
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
-        """The function that evaluates the model after a round; it may run in a different thread.
+        """Return a function that evaluates the model after a round. It may run in any thread.
 
-        The record with its result must be added before the next call.
+        The session remembers this model until `add` receives the record with its metrics. That must
+        happen before the next call of this method.
         """
         state = closed.state
-        self._evaluated = ServerState(state.round, state.model, buffers=state.buffers)
+        self._state_in_evaluation = ServerState(state.round, state.model, buffers=state.buffers)
         estimates = self._job.evaluation.estimates(closed.opened.plan, state)
         return partial(self._job.evaluate, state.model, estimates, state.buffers)
 
@@ -398,8 +408,8 @@ class Session:
         If the model has diverged, the run ends with this round even if later rounds have closed.
         """
         self.totals.add(record)
-        evaluated = self._evaluated
-        self._evaluated = None
+        evaluated = self._state_in_evaluation
+        self._state_in_evaluation = None
 
         if evaluated is not None and self._job.evaluation.monitored in record.metrics:
             selection = self._selection.after_rollback(record.participation.rollback)
@@ -416,13 +426,17 @@ class Session:
             self._recorded = self._capture(self.state, self._latest.samples)
             reason = f"diverged: the loss is not finite after round {record.round}"
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
-        if self.failure is None and self._stops_early and self.state.round == record.round + 1:
+        is_last_closed_round = self.state.round == record.round + 1
+        if self.failure is None and self._stops_early and is_last_closed_round:
             return replace(record, stops_early=True)
         return record
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
-        summary: dict[str, Any] = {"initial": self._initial, "totals": self.totals.to_json()}
+        summary: dict[str, Any] = {
+            "initial": self._initial_metrics,
+            "totals": self.totals.to_json(),
+        }
         recorded = self._recorded
         if recorded.absent:
             summary["absent"] = list(recorded.absent)
@@ -456,7 +470,9 @@ class Session:
             totals = deepcopy(totals)
             totals.add_bytes(unfinished)
 
-        summary = self._job.summarize(recorded.state, recorded.samples, self._initial, totals)
+        summary = self._job.summarize(
+            recorded.state, recorded.samples, self._initial_metrics, totals
+        )
         summary["faults"]["strangers"] = strangers
         summary["engine"] = engine
         summary["wall_seconds"] = wall_seconds
@@ -477,9 +493,9 @@ class Session:
 
     def _capture(
         self, state: ServerState, samples: Mapping[int, int], absent: _Ids = ()
-    ) -> _Recorded:
+    ) -> _ResumableState:
         hooks = {hook.name: hook.state() for hook in self.hooks if hook.name}
-        return _Recorded(
+        return _ResumableState(
             state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
         )
 

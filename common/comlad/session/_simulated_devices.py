@@ -34,7 +34,7 @@ class SimulatedDevices:
 
     Args:
         group: The devices, including the attack.
-        coordinator: Is told when a device recovers its state.
+        coordinator: Receives the events that the simulated devices cause.
         attackers: The devices that are Byzantine in every round.
         states: The devices' states after their last accepted replies.
         committed: Keeps the private states for audits; None if audits do not need them.
@@ -60,12 +60,13 @@ class SimulatedDevices:
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.declined: set[int] = set()  # the scripts that skipped their latest round
         self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
-        self.after: dict[int, DeviceState] = {}  # valid if the computed replies are accepted
+        # The states that the devices will have if their computed replies are accepted.
+        self.after: dict[int, DeviceState] = {}
         # Maps a remote omniscient attacker to the states of the honest devices that it simulates.
         self.simulated_by: dict[int, DeviceStates] = {}
 
     def open(self, opened: OpenRound, recorded: Participation) -> None:
-        """Start a round, in which the `recovered` devices fetch their state from the server."""
+        """Start a round: recover lost states, and drop the replies that can no longer count."""
         cohort = opened.cohort
         self.remote = self.attackers if recorded.was_networked else frozenset()
         if opened.plan.last_accepted is not None:
@@ -89,11 +90,14 @@ class SimulatedDevices:
                 earlier_rounds=cohort.earlier_rounds,
             )
             # `new_states` omits the pending devices, which keep their current states.
-            self.states = {**self.states, **new_states} if pending else new_states
+            if pending:
+                new_states = {**self.states, **new_states}
+            self.states = new_states
 
     def advance_remote_attacks(self, busy: Collection[int]) -> None:
         """Advance the attack state of idle attacker processes, even if their replies expired."""
-        for device in self.remote.intersection(self.after).difference(busy):
+        finished_attackers = self.remote.intersection(self.after).difference(busy)
+        for device in finished_attackers:
             state = self.states.get(device, NO_STATE)._replace(attack=self.after[device].attack)
             self.states = {**self.states, device: state}
 
@@ -116,7 +120,7 @@ class SimulatedDevices:
         local = group.method.local
         steps = self.local_steps(plan.round)
         if steps:
-            counts = [steps.get(device, 0) for device in group.devices]
+            counts = [steps.get(device, 0) for device in group.devices]  # 0 means all steps
             assignment = assignment.with_steps(counts, full_steps=local.settings.steps)
 
         payloads, after = device_messages(group, assignment, before)

@@ -32,7 +32,7 @@ class SimulatedUpdates:
 
     def open(self) -> None:
         """Compute the replies that do not wait for a message from the server."""
-        # Omniscient attackers need even the devices whose replies will be missing.
+        # Compute even the replies that will be missing, because omniscient attackers read them.
         devices = self._devices
         after = devices.compute(devices.group, self._opened.plan, devices.states)
         devices.after.update(after)
@@ -73,7 +73,8 @@ class SimulatedCachedUpdates(SimulatedUpdates):
     def open(self) -> None:
         # Recompute the replies in transit that were lost with a snapshot or a recovered state.
         busy = self._opened.cohort.earlier_rounds.keys()
-        self.send(busy - self._devices.payloads.keys())
+        without_payload = busy - self._devices.payloads.keys()
+        self.send(without_payload)
 
     def send(self, recipients: set[int]) -> None:
         devices = self._devices
@@ -88,6 +89,7 @@ class SimulatedCachedUpdates(SimulatedUpdates):
     def reply_bytes(self, process: Process) -> int:
         if self._cache_attackers.isdisjoint(process):
             return super().reply_bytes(process)
+        # The attack is not computed yet, so assume the largest valid reply.
         return reply_bound(self._opened.replies.method, len(process))
 
     def receive(self, senders: set[int]) -> set[int]:
@@ -103,6 +105,7 @@ class SimulatedCachedUpdates(SimulatedUpdates):
             group = self._group_with_cache_view()
             for plan in self._plans(self._held_back):
                 self._compute(group, plan, self._devices.states)
+            # Undo the advance acceptance, so that the payloads are validated like any others.
             self._devices.coordinator.handle(events.Retracted(self._held_back))
         return self._held_back
 
@@ -148,6 +151,7 @@ class SimulatedCachedUpdates(SimulatedUpdates):
         states only while they have received the same rounds.
         """
         devices = self._devices
+        # Group the attackers that share the same object of simulated states.
         by_simulation: dict[int, list[int]] = defaultdict(list)
         for attacker in plan.participants or ():
             simulated = devices.simulated_by.get(attacker)

@@ -4,11 +4,11 @@ The model is bit-identical to that of a networked run, and the same message byte
 """
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from typing import NamedTuple
 
 from comlad.coordinator import Process, events
 from comlad.method import SentModel
-from comlad.rounds import Compute, FetchStates, RoundPlan, Work, process_groups
+from comlad.rounds import Compute, FetchStates, Plans, RoundPlan, Work, process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, RecordedArrivals
 from comlad.session._clock import SimulatedClock
@@ -25,6 +25,15 @@ from comlad.wire import (
     parse_report,
     state_chunks,
 )
+
+
+class _Transit(NamedTuple):
+    """The state of the messages in transit; see `Snapshot.with_transit`."""
+
+    plans: Plans
+    clock: dict[str, object]
+    sent: SentModel | None
+    delta_base: RoundPlan | None
 
 
 class Simulation:
@@ -73,7 +82,9 @@ class Simulation:
             arrivals = SimulatedClock(fleet, self._processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
 
-        attackers = frozenset() if coordinator.devices.redraw else frozenset(chain(*byzantine))
+        attackers: frozenset[int] = frozenset()  # the devices that are Byzantine in every round
+        if not coordinator.devices.redraw:
+            attackers = attackers.union(*byzantine)
         self._devices = SimulatedDevices(
             group=job.device_group(),
             coordinator=coordinator,
@@ -120,7 +131,8 @@ class Simulation:
             models=self._models,
             is_replay=source.is_replay,
         )
-        source.exchange(network, network.send(actions))
+        recipients = network.send(actions)
+        source.exchange(network, recipients)
         network.finish()
 
         for hook in session.hooks:
@@ -161,11 +173,16 @@ class Simulation:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded_round_count is not None
         snapshot = self.session.snapshot(self._recorded_states)
-        plans, clock, delta_bases = self._recorded_transit
-        return snapshot.with_transit(plans, clock, delta_bases)
+        transit = self._recorded_transit
+        return snapshot.with_transit(
+            plans=transit.plans,
+            clock=transit.clock,
+            sent=transit.sent,
+            delta_base=transit.delta_base,
+        )
 
     def _claim_samples(self, opened: OpenRound, recorded: Participation) -> None:
-        """State the devices' sample counts.
+        """Tell the coordinator and the round's record which sample counts the devices claim.
 
         A replay uses the recorded counts. Devices that never joined have claimed nothing, and the
         count in a script's rejected reply still affects the cap.
@@ -212,11 +229,15 @@ class Simulation:
         if arrivals or coordinator.pending:
             clock = {"arrivals": arrivals, "coordinator": coordinator.state()}
 
-        bases: tuple[SentModel | None, RoundPlan | None] = None, None
+        sent = None
+        delta_base = None
         if arrivals:  # the sizes of the downloads affect the arrivals, and thus the model
             clock["models"] = list(self._models.items())
-            bases = session.state.sent, session.delta_base
-        self._recorded_transit = session.plans, clock, bases
+            sent = session.state.sent
+            delta_base = session.delta_base
+        self._recorded_transit = _Transit(
+            plans=session.plans, clock=clock, sent=sent, delta_base=delta_base
+        )
         self.recorded_round_count = session.state.round
 
     def _restore_transit(self, snapshot: Snapshot) -> None:
@@ -243,13 +264,20 @@ class Simulation:
 
         devices = self._devices
         # Banned honest devices are still computed, because an omniscient attacker simulates them.
-        idle = devices.attackers.difference(*self._processes)
-        slots = [slot for slot, device in enumerate(devices.group.devices) if device not in idle]
+        banned_attackers = devices.attackers.difference(*self._processes)
+        slots = [
+            slot
+            for slot, device in enumerate(devices.group.devices)
+            if device not in banned_attackers
+        ]
         devices.group = devices.group.select_slots(slots)
 
 
 def _known_model(job: Job, session: Session) -> int | None:
-    """The id of the model with which all devices join: x_0, or that of the previous round."""
+    """Return the id of the model that all devices have when they join; None if there is none.
+
+    This is the initial model, or the previous round's model if the run is resumed.
+    """
     sent = session.state.sent
     if sent is None:
         return None

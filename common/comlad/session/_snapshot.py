@@ -111,7 +111,7 @@ class Snapshot:
             message = f"the saved model has {len(buffers)} buffer values instead of {count}"
             raise ConfigError(message, code="mismatch")
 
-        estimators = _group(self._arrays_in("estimators"))
+        estimators = _group_by_folder(self._arrays_in("estimators"))
         last_accepted = {
             device: LastAccepted(next_round, checksum)
             for device, next_round, checksum in self.arrays["last_accepted"].tolist()
@@ -133,7 +133,7 @@ class Snapshot:
 
     def _cache(self) -> UpdateCache:
         updates = {}
-        for device, saved in _group(self._arrays_in("cache")).items():
+        for device, saved in _group_by_folder(self._arrays_in("cache")).items():
             updates[int(device)] = CachedUpdate(
                 round=int(saved["round"][0]),
                 values=saved["values"],
@@ -147,17 +147,17 @@ class Snapshot:
         self,
         plans: Mapping[int, RoundPlan],
         clock: Mapping[str, Any],
-        bases: tuple[SentModel | None, RoundPlan | None],
+        sent: SentModel | None,
+        delta_base: RoundPlan | None,
     ) -> "Snapshot":
         """Add the state of a simulation whose messages may still be in transit.
 
         Args:
             plans: The plans that busy devices were sent, by round.
             clock: The state of the simulated clock; empty if there is none.
-            bases: The models to which the next downloads may be relative: the state of a
-                compressed downlink, and the plan for a lossless delta.
+            sent: The state of a compressed downlink, with the recent updates that devices may need.
+            delta_base: The plan whose model is the base of the next lossless delta.
         """
-        sent, delta_base = bases
         tree = {
             "busy": {round: plan_to_arrays(plan) for round, plan in plans.items()},
             "downlink": None if sent is None else sent.to_arrays(updates=len(sent.updates)),
@@ -176,7 +176,7 @@ class Snapshot:
 
     def busy_plans(self) -> dict[int, RoundPlan]:
         """The plans that busy devices were sent, by round."""
-        saved = _group(self._arrays_in("busy"))
+        saved = _group_by_folder(self._arrays_in("busy"))
         return {int(round): plan_from_arrays(arrays) for round, arrays in saved.items()}
 
     def absent(self) -> set[int]:
@@ -201,8 +201,8 @@ class Snapshot:
     def device_states(self) -> DeviceStates:
         """The devices' states; empty if the devices ran in different processes."""
         states = {}
-        for device, arrays in _group(self._arrays_in("devices")).items():
-            fields = _group(arrays)
+        for device, arrays in _group_by_folder(self._arrays_in("devices")).items():
+            fields = _group_by_folder(arrays)
             states[int(device)] = DeviceState(
                 estimator=fields.get("estimator", {}),
                 attack=fields.get("attack", {}),
@@ -231,7 +231,7 @@ def _flatten(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, NDArray[Any
     return arrays
 
 
-def _group(arrays: _Arrays) -> dict[str, _Arrays]:
+def _group_by_folder(arrays: _Arrays) -> dict[str, _Arrays]:
     """Group arrays by the first component of their path."""
     groups: dict[str, dict[str, NDArray[Any]]] = defaultdict(dict)
     for path, array in arrays.items():
