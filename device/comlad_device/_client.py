@@ -66,7 +66,7 @@ logger = logging.getLogger(__name__)
 # A process that already has the final model tries for this long to reach the server again, to
 # confirm that it has received the model.
 _CONFIRM_TIMEOUT_S = 30.0
-_STATE_IS_LOST = (
+_LOST_STATE_WARNING = (
     "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
     "earlier process saved that state, restart with the same --state directory"
 )
@@ -131,7 +131,7 @@ class Client:
     script: ScriptProcess | None = None
 
     # The remaining fields survive a reconnection to the same run.
-    _last_welcome: Welcome | None = None  # the result of `_run_identity`
+    _last_welcome: Welcome | None = None  # identifies the run; see `_run_identity`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
     _joined: _Joined | None = None
     _assignment: Assignment | None = None  # a round whose computation has not begun
@@ -230,7 +230,7 @@ class Client:
 
     async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
         decoder = joined.decoder
-        download = None
+        download_log = None
         while True:
             if self._assignment is not None:
                 await self._answer(stream, joined, self._assignment)
@@ -239,16 +239,16 @@ class Client:
             match event:
                 case Assignment():  # a Round: the model, and these devices' tasks
                     self._assignment = event
-                    download = None
+                    download_log = None
                     await self._pending.discard()
                     if self.final is not None:
                         self.final.training_continues()
                 case None:  # a chunk of the next Round, so the last reply is no longer needed
                     await self._pending.discard()
                     done, total = decoder.progress
-                    if download is None:
-                        download = TransferLog("downloading the model", total, done)
-                    download.advance(done - download.done)
+                    if download_log is None:
+                        download_log = TransferLog("downloading the model", total, done)
+                    download_log.advance(done - download_log.done)
                 case pb.Checkpoints(rounds=rounds):
                     self._checkpoints = tuple(rounds)
                 case pb.StateRequest():
@@ -272,7 +272,8 @@ class Client:
         group = joined.group.select_slots(assignment.slots)
         states = await self._states_before(stream, group, assignment)
         if states is None:
-            self._pending.start(assignment, Computed)  # an empty reply asks for the next round
+            # `Computed()` is an empty reply, which asks the server for the next round.
+            self._pending.start(assignment, compute=Computed)
         else:
             compute = partial(self._compute, group, assignment, states)
             may_block = group.method.local.evaluator is not None
@@ -290,7 +291,7 @@ class Client:
             self._committed.restore(device, self._history.estimator_states(device))
             state = self._committed.find(device, request.sha256)
         if state is None:
-            logger.warning(_STATE_IS_LOST, device)
+            logger.warning(_LOST_STATE_WARNING, device)
 
         chunks = state_chunks(StateRequest(device, request.sha256), state, request.offset)
         await stream.write(chunks)
@@ -300,8 +301,8 @@ class Client:
     ) -> None:
         """Continue an interrupted round on a new stream.
 
-        Ready tells the server how much of the Round this process has. If the process had begun its
-        reply, it then sends the rest, from the offset in the server's `offer`.
+        The `Ready` message tells the server how much of the round this process has received. If the
+        process had begun its reply, it then sends the rest, from the offset in `offer`.
         """
         has_reply = self._pending.plan_id == offer.plan_id
         resume = joined.decoder.incomplete
@@ -346,9 +347,8 @@ class Client:
         ids = format_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
 
-        if columns_without_scales(
-            welcome.problem
-        ):  # the server answers Ready with the columns' scales
+        if columns_without_scales(welcome.problem):
+            # The server answers the `Ready` message with the scales of these columns.
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
             self._last_welcome = replace(run, problem=welcome.problem)
             own_data.encode(welcome)
@@ -506,7 +506,7 @@ class Client:
         if self._files is not None and after:
             self._files.save(self._history)
 
-        if self._committed:
+        if self._committed:  # attach the digests of the states, for audits
             payloads = self._committed(group.devices, payloads, before, after)
         if local.evaluator is None:
             return Computed(payloads)

@@ -23,7 +23,7 @@ from comlad.model_files import EXPORTED, write_model_directory
 from comlad.problems import Arrays
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, Welcome, decode_dataset, decode_final_model, encode_report
-from comlad_device._pending_reply import show_work
+from comlad_device._pending_reply import send_heartbeats_until_done
 from comlad_device._rpc import TrainStream, fetch_dataset
 
 logger = logging.getLogger(__name__)
@@ -44,12 +44,12 @@ class Datasets:
     Args:
         cache: The cache directory, "auto" for the XDG cache directory, or None for no cache. If the
             cache fails, a warning is logged and downloads continue in memory.
-        what: The name of the download in log messages.
+        label: The name of the download in log messages.
     """
 
-    def __init__(self, cache: Path | Literal["auto"] | None = None, what: str = "dataset") -> None:
+    def __init__(self, cache: Path | Literal["auto"] | None = None, label: str = "dataset") -> None:
         self._cache = cache
-        self._what = what
+        self._label = label
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
         self._received = bytearray()
@@ -85,7 +85,7 @@ class Datasets:
             try:
                 self._arrays = decode_dataset(data, announced.sha256)
             except MessageError:
-                self._discard()
+                self._delete_cache_file()
                 if offset == 0:  # all bytes came from this server
                     raise
                 logger.warning("the saved dataset is corrupt; downloading it again")
@@ -96,8 +96,8 @@ class Datasets:
     ) -> None:
         if offset > 0:
             text = "continuing the %s at %.2f of %.2f MB"
-            logger.info(text, self._what, offset / 1e6, announced.size / 1e6)
-        async for chunk in fetch_dataset(channel, token, announced, offset, self._what):
+            logger.info(text, self._label, offset / 1e6, announced.size / 1e6)
+        async for chunk in fetch_dataset(channel, token, announced, offset, self._label):
             self._received += chunk
             self._save()
 
@@ -122,7 +122,7 @@ class Datasets:
                 os.utime(self._file)
             _evict(self._cache, keep=self._file)
         except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-            self._disable(error)
+            self._disable_cache(error)
 
     def _save(self) -> None:
         """Write the received bytes that the file lacks."""
@@ -137,18 +137,18 @@ class Datasets:
         except OSError as error:
             with suppress(OSError):  # do not leave the disk full
                 self._file.unlink()
-            self._disable(error)
+            self._disable_cache(error)
 
-    def _discard(self) -> None:
+    def _delete_cache_file(self) -> None:
         file = self._file
         self._file = None
         try:
             if file is not None:
                 file.unlink(missing_ok=True)
         except OSError as error:
-            self._disable(error)
+            self._disable_cache(error)
 
-    def _disable(self, error: Exception) -> None:
+    def _disable_cache(self, error: Exception) -> None:
         self._cache = None
         self._file = None
         message = f"cannot cache the dataset ({error}), so a restart would download it again"
@@ -160,7 +160,7 @@ class _CachedFile(NamedTuple):
 
     is_in_use: bool
     last_used_ns: int
-    size: int  # once its download is complete
+    size: int  # the size that it will have once its download is complete
     path: Path
 
 
@@ -197,10 +197,10 @@ class FinalModelRequest:
     def __init__(self, directory: Path | None = None) -> None:
         self.directory = directory
         self._report = b""
-        self._reported: pb.FinalModel | None = None  # the offer that `_report` confirms
+        self._confirmed_offer: pb.FinalModel | None = None  # the offer that `_report` confirms
         # The run's number of rounds. It is None until the final model has been received.
         self.rounds: int | None = None
-        self._download = Datasets(what="final model")  # survives a reconnection
+        self._download = Datasets(label="final model")  # survives a reconnection
         if directory is None:
             return
 
@@ -220,16 +220,16 @@ class FinalModelRequest:
     ) -> None:
         """Download, save and evaluate the model once, and send the Report that confirms it."""
         # A restarted server may end with a different model after the same number of rounds.
-        if offer != self._reported:
+        if offer != self._confirmed_offer:
             digest = DatasetDigest(offer.size, offer.sha256)
             arrays = await self._download.get(stream.channel, stream.token, digest)
             evaluation = asyncio.get_running_loop().run_in_executor(
                 None, self._save_and_evaluate, offer.rounds, arrays, welcome, local
             )
-            await show_work(stream, evaluation)
+            await send_heartbeats_until_done(stream, evaluation)
             # Wait even if the stream has ended, so that the next stream can send the report.
             self._report = await evaluation
-            self._reported = offer
+            self._confirmed_offer = offer
         self.rounds = offer.rounds
         await stream.write([self._report])
 

@@ -80,7 +80,7 @@ class Ledger:
         self._reserved_rounds = 0  # rounds that are reserved on disk, but not used yet
 
         flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
-        with self._writing(), ExitStack() as on_error:
+        with self._translate_write_errors(), ExitStack() as on_error:
             self._file = os.open(path, flags, 0o600)
             on_error.callback(os.close, self._file)
             if not path.is_file():
@@ -109,7 +109,7 @@ class Ledger:
     @property
     def epsilon(self) -> float:
         """The total ε spent by all runs."""
-        return self._epsilon(self._spent)
+        return self._epsilon(self._spent_mu_squared)
 
     def join(self, run: Entry, rounds: int) -> None:
         """Start or rejoin a run; raise ConfigError if its remaining rounds exceed the budget."""
@@ -126,12 +126,14 @@ class Ledger:
                 run = replace(run, started=entry.started, rounds=entry.rounds)
 
         remaining_rounds = max(rounds - run.rounds, 1)
-        needed = replace(run, rounds=remaining_rounds).mu_squared
-        total = self._spent + needed
-        if total > self._max_mu_squared:
+        needed_mu_squared = replace(run, rounds=remaining_rounds).mu_squared
+        total_mu_squared = self._spent_mu_squared + needed_mu_squared
+        if total_mu_squared > self._max_mu_squared:
+            needed_epsilon = self._epsilon(needed_mu_squared)
+            total_epsilon = self._epsilon(total_mu_squared)
             raise ConfigError(
-                f"this run needs epsilon = {self._epsilon(needed):.4g}, and {self.epsilon:.4g} is "
-                f"already spent; the total of {self._epsilon(total):.4g} at delta = {self.delta:g} "
+                f"this run needs epsilon = {needed_epsilon:.4g}, and {self.epsilon:.4g} is "
+                f"already spent; the total of {total_epsilon:.4g} at delta = {self.delta:g} "
                 f"exceeds --max-epsilon {self.max_epsilon:g}, so no updates are sent",
                 key="--max-epsilon",
             )
@@ -144,7 +146,7 @@ class Ledger:
         """Record one more round and return the round count; raise ConfigError if over budget."""
         assert self._current_line is not None
         run = self._entries[self._current_line]
-        if self._spent + 1 / run.noise**2 > self._max_mu_squared:
+        if self._spent_mu_squared + 1 / run.noise**2 > self._max_mu_squared:
             raise ConfigError(
                 f"leaving the run after {run.rounds} rounds: epsilon = {self.epsilon:.4g} is "
                 f"spent, and one more round would exceed --max-epsilon {self.max_epsilon:g}",
@@ -153,24 +155,24 @@ class Ledger:
 
         run = replace(run, rounds=run.rounds + 1)
         if self._reserved_rounds:
-            self._check_file()
+            self._check_not_replaced()
             self._entries[self._current_line] = run
             self._reserved_rounds -= 1
         else:
-            self._write(self._current_line, run, ahead=self._rounds_to_reserve(run))
+            self._write(self._current_line, run, reserve=self._rounds_to_reserve(run))
         return run.rounds
 
     def _rounds_to_reserve(self, run: Entry) -> int:
         """Return the number of rounds to reserve in advance.
 
-        `run` already includes the round that is being spent, whereas `_spent` does not.
+        `run` already includes the round that is being spent, whereas `_spent_mu_squared` does not.
         """
         remaining = self._planned_rounds - run.rounds
         # The rounds that the budget allows after the current one.
-        affordable = (self._max_mu_squared - self._spent) * run.noise**2 - 1
+        affordable_rounds = (self._max_mu_squared - self._spent_mu_squared) * run.noise**2 - 1
         # A crash forfeits the reservation, so reserve only budget that this run does not need.
-        spare = affordable - remaining
-        reserved = int(min(_MAX_RESERVED_FRACTION * self._planned_rounds, remaining, spare))
+        spare_rounds = affordable_rounds - remaining
+        reserved = int(min(_MAX_RESERVED_FRACTION * self._planned_rounds, remaining, spare_rounds))
         return max(reserved, 0)
 
     def finish(self) -> None:
@@ -183,7 +185,7 @@ class Ledger:
         logger.info("privacy: spent epsilon = %.4g of %g", self.epsilon, self.max_epsilon)
 
     @property
-    def _spent(self) -> float:
+    def _spent_mu_squared(self) -> float:
         """The total µ² of all runs."""
         return math.fsum(entry.mu_squared for entry in self._entries)
 
@@ -202,14 +204,14 @@ class Ledger:
             entries.append(entry)
         return entries
 
-    def _write(self, line: int, entry: Entry, ahead: int = 0) -> None:
-        """Overwrite or append a line, with `ahead` additional rounds reserved on disk."""
+    def _write(self, line: int, entry: Entry, reserve: int = 0) -> None:
+        """Overwrite or append a line, with `reserve` additional rounds recorded on disk."""
         self._reserved_rounds = 0  # if the write fails, assume that nothing is reserved
-        data = replace(entry, rounds=entry.rounds + ahead).line()
+        data = replace(entry, rounds=entry.rounds + reserve).line()
         assert len(data) == _LINE_BYTES
 
-        self._check_file()
-        with self._writing():
+        self._check_not_replaced()
+        with self._translate_write_errors():
             os.lseek(self._file, line * _LINE_BYTES, os.SEEK_SET)
             if os.write(self._file, data) < len(data):
                 os.ftruncate(self._file, len(self._entries) * _LINE_BYTES)
@@ -220,15 +222,15 @@ class Ledger:
             self._entries[line] = entry
         else:
             self._entries.append(entry)
-        self._reserved_rounds = ahead
+        self._reserved_rounds = reserve
 
-    def _check_file(self) -> None:
-        with self._writing():
+    def _check_not_replaced(self) -> None:
+        with self._translate_write_errors():
             if not os.path.samestat(self._path.stat(), os.fstat(self._file)):
                 raise self._error("was replaced while it was in use", "mismatch")
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _translate_write_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

@@ -36,14 +36,14 @@ class Computed(NamedTuple):
 # A computation runs in a thread if the previous one took longer than this. The process can then
 # tell the server that it is working, and reconnect in the meantime.
 _LONG_COMPUTATION_S = 0.5
-_WORKING_S = 10.0  # the interval between Working messages
+_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
 
 
-async def show_work(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
+async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
     """Send Working messages until a computation is done; return False if the stream ends first."""
     while not computation.done():
         events: list[asyncio.Future[Any]] = [computation, stream.ended]
-        await asyncio.wait(events, timeout=_WORKING_S, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(events, timeout=_WORKING_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
         if stream.ended.done():
             return False
         if not computation.done():
@@ -105,7 +105,7 @@ class PendingReply:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
         assert self._reply is not None
         assignment, computation = self._reply
-        if not await show_work(stream, computation):
+        if not await send_heartbeats_until_done(stream, computation):
             return
 
         if computation.exception() is not None:
@@ -118,7 +118,7 @@ class PendingReply:
             await stream.write([DECLINED])
         try:
             messages = reply_messages(assignment, computed.payloads, offset)
-            await stream.write(_logged(messages, computed.payloads, offset))
+            await stream.write(_with_progress_log(messages, computed.payloads, offset))
         except ValueError as error:  # the server has asked for an offset beyond the end
             raise MessageError(f"Welcome.resume: {error}", key="offset") from error
 
@@ -130,7 +130,9 @@ class PendingReply:
             await computation
 
 
-def _logged(messages: Iterator[bytes], payloads: _Payloads, offset: int) -> Iterator[bytes]:
+def _with_progress_log(
+    messages: Iterator[bytes], payloads: _Payloads, offset: int
+) -> Iterator[bytes]:
     """Yield the messages of a reply, and log the progress of its upload."""
     total = 0
     for payload in payloads:

@@ -5,7 +5,7 @@ import logging
 import signal
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -48,6 +48,14 @@ logger = logging.getLogger(__name__)
 _GRACE_S = 5.0
 
 
+class _EarlierRun(NamedTuple):
+    """The run that --resume continues."""
+
+    prepared: PreparedRun  # the experiment, with the feature scales of that run
+    checkpoint: Checkpoint | None = None  # set if the run is unfinished
+    summary: dict[str, Any] | None = None  # set if the run is finished
+
+
 async def run_program(prepared: PreparedRun, options: ServerOptions, observer: Observer) -> None:
     """Run `serve`, and stop the run on a signal."""
     loop = asyncio.get_running_loop()
@@ -70,6 +78,8 @@ async def serve(
     """Train with the devices that connect, and return the contents of summary.json.
 
     Args:
+        prepared: The experiment, with its data and its method.
+        options: The server's command-line options.
         observer: Called with each event of the run.
         stop: Setting its result to a reason stops the run.
 
@@ -87,16 +97,16 @@ async def serve(
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
 
-    out = options.out
-    prepared, resumed, finished = _find_earlier_run(prepared, options)
+    prepared, resumed, earlier_summary = _find_earlier_run(prepared, options)
     experiment = prepared.experiment
     max_connections = connection_limit(prepared)
     server, address = listen(prepared, options, credentials, max_connections)
     tracker = StatusTracker(experiment, resumed)
     log = EventLog(experiment.devices.count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
+    _, port = split_address(address)
     slots = ConnectionSlots(
-        AcceptedConnections(port=split_address(address)[1]),
+        AcceptedConnections(port=port),
         limit=max_connections,
         devices=experiment.devices.count,
         protected=peers.protected,
@@ -109,25 +119,27 @@ async def serve(
         slot_monitor = asyncio.create_task(slots.monitor())
         stack.callback(slot_monitor.cancel)
 
-        if finished is not None:
-            connections = _finished_run(prepared, out, finished["rounds"], operations.observe)
+        if earlier_summary is not None:
+            connections = _connections_for_finished_run(
+                prepared, options.out, earlier_summary["rounds"], operations.observe
+            )
             service = TrainingService(prepared, connections, peers)
             service.add_to(server)
             stop.add_done_callback(lambda _: connections.stop(stop.result()))
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
-                tracker.restore(RunReader(out).read(), finished.get("unfinished"))
+                tracker.restore(RunReader(options.out).read(), earlier_summary.get("unfinished"))
             await operations.start(server, address)
-            connections.emit("already_finished", directory=str(out))
-            connections.emit("finished", directory=str(out))
-            await _stay(connections.unnotified, options.stay_s, operations)
-            return finished
+            connections.emit("already_finished", directory=str(options.out))
+            connections.emit("finished", directory=str(options.out))
+            await _stay_for_absent_devices(connections.unnotified, options.stay_s, operations)
+            return earlier_summary
 
         results = Results(
-            out, experiment, resumed, resume=options.resume, overwrite=options.overwrite
+            options.out, experiment, resumed, resume=options.resume, overwrite=options.overwrite
         )
         with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(
-                out, prepared, every=options.checkpoint_every, start=results.rounds
+                options.out, prepared, every=options.checkpoint_every, start=results.rounds
             )
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
             traffic = run.connections.traffic
@@ -137,38 +149,36 @@ async def serve(
             run.service.add_to(server)
             stop.add_done_callback(lambda _: run.stop(stop.result()))
             stack.callback(unnotified.close)
-            stack.push_async_callback(_stay, unnotified, options.stay_s, operations)
+            stack.push_async_callback(
+                _stay_for_absent_devices, unnotified, options.stay_s, operations
+            )
 
             await operations.start(server, address)
             async with operations.serving_dashboard():
                 summary = await run.run(transport, max_connections)
-                run.connections.emit("finished", directory=str(out))
+                run.connections.emit("finished", directory=str(options.out))
     return summary
 
 
-def _find_earlier_run(
-    prepared: PreparedRun, options: ServerOptions
-) -> tuple[PreparedRun, Checkpoint | None, dict[str, Any] | None]:
-    """Find the run that --resume continues.
-
-    Returns:
-        The experiment with the feature scales of that run, its checkpoint if it is unfinished,
-        and its summary if it is finished.
-    """
+def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _EarlierRun:
+    """Find the run that --resume continues. Without one, only `prepared` is set."""
     if not options.resume:
-        return prepared, None, None
+        return _EarlierRun(prepared)
 
     if options.resume_from is None:
         summary = finished_summary(options.out, prepared)
         if summary is not None:
-            return with_earlier_scales(prepared, summary["experiment"]["problem"]), None, summary
+            prepared = with_earlier_scales(prepared, summary["experiment"]["problem"])
+            return _EarlierRun(prepared, summary=summary)
 
     prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
     checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
-    return prepared, checkpoint, None
+    return _EarlierRun(prepared, checkpoint=checkpoint)
 
 
-def _finished_run(prepared: PreparedRun, out: Path, rounds: int, observe: Observer) -> Connections:
+def _connections_for_finished_run(
+    prepared: PreparedRun, out: Path, rounds: int, observe: Observer
+) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     count = prepared.experiment.devices.count
     connections = Connections(Session(prepared).coordinator, ServerTotals(count), observe)
@@ -189,7 +199,7 @@ def _finished_run(prepared: PreparedRun, out: Path, rounds: int, observe: Observ
     return connections
 
 
-async def _stay(
+async def _stay_for_absent_devices(
     unnotified: UnnotifiedDevices, seconds: float | None, operations: Operations
 ) -> None:
     """Keep answering reconnecting devices after the final results are written."""

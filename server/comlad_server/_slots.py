@@ -26,9 +26,9 @@ from ipaddress import ip_network
 from comlad.process.tcp import AcceptedConnection, AcceptedConnections, Address
 from comlad_server._events import Observer
 
-# The pending connections that stay open if all devices have joined, and the slots that are kept
-# free for the connections that arrive between two polls.
+# The number of pending connections that may stay open once all devices have joined.
 _MAX_PENDING = 1024
+# The number of slots that are kept free for the connections that arrive between two polls.
 _FREE_SLOTS = 512
 SPARE_CONNECTIONS = _MAX_PENDING + _FREE_SLOTS
 
@@ -38,11 +38,12 @@ _JOIN_S = 10.0
 _MAX_SENDERS = 128
 _SENDER_BYTES = 2**15
 
-# The log reports more connections than this in addition to one per device.
+# A warning is logged if the connections outnumber the devices by more than this.
 _USUAL_SPARE = 64
 _WARNING_INTERVAL_S = 60.0
 
-# The shortest pause between two polls, and the least ratio of the pause to the cost of a poll.
+# The minimum pause between two polls, in seconds and as a multiple of a poll's CPU time. The "busy"
+# values apply if a connection had to be closed recently.
 _CALM_PAUSE_S = 0.1
 _CALM_PAUSE_RATIO = 50
 _BUSY_PAUSE_S = 0.01
@@ -70,10 +71,10 @@ class ConnectionSlots:
     ) -> None:
         self._connections = connections
         self._limit = limit
-        self._devices = devices
+        self._device_count = devices
         self._protected = protected
         self._observe = observe
-        self._closed = 0  # since the start
+        self._closed_count = 0
         self._closed_at = -math.inf
         self._warned_at = -math.inf
 
@@ -95,17 +96,17 @@ class ConnectionSlots:
         """Close the pending connections that exceed the limits."""
         connections = self._connections.scan(now)
         protected = self._protected()
-        pending = [each for each in connections if each.peer not in protected]
+        pending = [connection for connection in connections if connection.peer not in protected]
 
-        joined = len(connections) - len(pending)
-        excess = self._excess(pending, slots=self._limit - joined, now=now)
+        protected_count = len(connections) - len(pending)
+        excess = self._excess(pending, slots=self._limit - protected_count, now=now)
         for connection in excess:
             self._connections.close(connection)
         if excess:
-            self._closed += len(excess)
+            self._closed_count += len(excess)
             self._closed_at = now
 
-        is_crowded = len(connections) > self._devices + _USUAL_SPARE
+        is_crowded = len(connections) > self._device_count + _USUAL_SPARE
         is_due = now - self._warned_at >= _WARNING_INTERVAL_S
         if pending and is_due and (excess or is_crowded):
             self._warned_at = now
@@ -114,7 +115,7 @@ class ConnectionSlots:
     def _excess(
         self, pending: Sequence[AcceptedConnection], slots: int, now: float
     ) -> list[AcceptedConnection]:
-        """The connections to close, if `slots` are not used by devices or watchers."""
+        """The connections to close. `slots` is the number not used by devices or watchers."""
         free_slots = min(_FREE_SLOTS, slots // 3)  # fewer if ulimit -n is low
         allowed = slots - free_slots
         ranked = _by_priority(pending, now)
@@ -123,7 +124,7 @@ class ConnectionSlots:
 
         if len(kept) > _MAX_SENDERS:
             received = self._connections.received_bytes
-            senders = [each for each in kept if received(each) > _SENDER_BYTES]
+            senders = [connection for connection in kept if received(connection) > _SENDER_BYTES]
             excess += senders[_MAX_SENDERS:]
         return excess
 
@@ -132,23 +133,23 @@ class ConnectionSlots:
         ((source, count),) = sources.most_common(1)
         reason = (
             f"{len(pending)} connections have not joined the run, {count} of them from {source}; "
-            f"{self._closed} have been closed so far to keep slots free for devices. "
+            f"{self._closed_count} have been closed so far to keep slots free for devices. "
             "If this continues, block the source in a firewall or in the proxy"
         )
         self._observe({"event": "warning", "reason": reason})
 
 
 def _by_priority(pending: Sequence[AcceptedConnection], now: float) -> list[AcceptedConnection]:
-    """Sort connections that are given oldest first, so that the last one is the first to close."""
+    """Sort connections so that those to keep come first. `pending` must be oldest first."""
     newest_first = pending[::-1]
     counts: Counter[str] = Counter()
-    keys = {}
+    sort_keys = {}
     for connection in newest_first:
         source = _source(connection.peer[0])
         counts[source] += 1
         is_overdue = now - connection.first_seen > _JOIN_S
-        keys[connection] = (is_overdue, counts[source])
-    return sorted(newest_first, key=keys.__getitem__)
+        sort_keys[connection] = (is_overdue, counts[source])
+    return sorted(newest_first, key=sort_keys.__getitem__)
 
 
 @lru_cache(maxsize=2 * SPARE_CONNECTIONS)

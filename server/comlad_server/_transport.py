@@ -29,7 +29,7 @@ _CALLS_PER_CONNECTION = 4
 # Each connection uses its socket and a duplicate descriptor for counting bytes.
 _FILES_PER_CONNECTION = 2
 # These descriptors are reserved, so that the server can always write results and serve metrics.
-_OTHER_FILES = 128
+_RESERVED_FILES = 128
 _KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
 
 
@@ -136,7 +136,7 @@ def transport_options(
         ("grpc.so_reuseport", 0),
         # gRPC reads a whole message before the server can check it.
         ("grpc.max_receive_message_length", max_message_bytes),
-        ("grpc.max_send_message_length", -1),
+        ("grpc.max_send_message_length", -1),  # no limit
         # Fix the flow-control window at one message; a peer could manipulate gRPC's own estimate.
         # With 8 MB messages and 50 ms latency, a 1 MB window was almost twice as slow.
         ("grpc.http2.bdp_probe", 0),
@@ -164,22 +164,22 @@ def transport_options(
 
 def connection_limit(prepared: PreparedRun) -> int:
     """Return the maximum number of connections, raising the open-file limit if necessary."""
-    wanted = prepared.experiment.devices.count + SPARE_CONNECTIONS
+    wanted_connections = prepared.experiment.devices.count + SPARE_CONNECTIONS
     try:
         import resource
     except ImportError:  # Windows has no such limit
-        return wanted
+        return wanted_connections
 
-    files = _FILES_PER_CONNECTION * wanted + _OTHER_FILES
+    needed_files = _FILES_PER_CONNECTION * wanted_connections + _RESERVED_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < files:
-        soft = files if hard == resource.RLIM_INFINITY else min(files, hard)
+    if soft != resource.RLIM_INFINITY and soft < needed_files:
+        soft = needed_files if hard == resource.RLIM_INFINITY else min(needed_files, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    if soft == resource.RLIM_INFINITY or soft >= files:
-        return wanted
+    if soft == resource.RLIM_INFINITY or soft >= needed_files:
+        return wanted_connections
 
-    limit = (soft - _OTHER_FILES) // _FILES_PER_CONNECTION
-    problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {files}"
+    limit = (soft - _RESERVED_FILES) // _FILES_PER_CONNECTION
+    problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {needed_files}"
     if limit < 1:
         raise ConfigError(problem, code="unavailable")
     logger.warning("accepting at most %d connections, because %s", limit, problem)

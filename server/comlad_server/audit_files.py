@@ -57,7 +57,13 @@ def write_audits(directory: Path, hooks: Iterable[RoundHook]) -> tuple[Finding, 
 def write_audit(
     directory: Path, auditor: Auditor, keys: Mapping[int, DeviceKey] | None = None
 ) -> tuple[Finding, ...]:
-    """Flush the files of a completed audit to disk, and return its findings."""
+    """Flush the files of a completed audit to disk, and return its findings.
+
+    Args:
+        directory: The run's directory.
+        auditor: The auditor, after it has concluded the audits of a round.
+        keys: The certificate of each device, by device id; None or empty without TLS.
+    """
     audit = auditor.audit
     assert audit.record is not None
     if auditor.settings.keep_replies:
@@ -81,7 +87,7 @@ def _write_replies(directory: Path, round: int, replies: Mapping[int, SentReply]
 def _write_finding(
     directory: Path, auditor: Auditor, finding: Finding, key: DeviceKey | None
 ) -> None:
-    folder = _folder(directory, finding)
+    folder = _finding_folder(directory, finding)
     file = folder / "finding.json"
     if file.exists():  # this round is being repeated after a restart
         return
@@ -91,8 +97,8 @@ def _write_finding(
     if key:
         contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
     audit = auditor.audit
-    is_wrong_now = finding.kind == "wrong" and finding.round == audit.plan.round
-    if is_wrong_now and finding.device in audit.verdicts:
+    is_wrong_in_this_round = finding.kind == "wrong" and finding.round == audit.plan.round
+    if is_wrong_in_this_round and finding.device in audit.verdicts:
         case, verdict = audit.verdicts[finding.device]
         contents |= _write_case(folder, auditor.method, case, verdict)
 
@@ -118,7 +124,7 @@ class DebtFiles:
         """Read the debts of an earlier server; raises ConfigError if a file is damaged."""
         for file in sorted(self._folder.glob("[0-9]*.npz")):
             with translate_read_errors(file):
-                arrays = _unpack(file.read_bytes())
+                arrays = _read_npz(file.read_bytes())
                 values = json.loads(arrays["values"].tobytes())
                 case = Case.join(values["device"], values, arrays)
                 self._written[case.device] = Debt(case, values["round"], values["scale"])
@@ -158,12 +164,13 @@ def read_findings(directory: Path) -> list[Finding]:
             contents = json.loads(file.read_bytes())
             fields = {name: contents[name] for name in Finding._fields}
             findings.append(Finding(**fields))
+    # Within a round, a ban for sharing a certificate comes after the finding that caused it.
     return sorted(findings, key=lambda finding: (finding.round, finding.kind == "key"))
 
 
 def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
     """Read the certificate of a finding's device; None if the run had no TLS."""
-    file = _folder(directory, finding) / "finding.json"
+    file = _finding_folder(directory, finding) / "finding.json"
     with translate_read_errors(file):
         key = json.loads(file.read_bytes()).get("key")
         if not key:
@@ -173,7 +180,7 @@ def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
 
 def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
     """Read a finding's wrong reply, and the scale against which it was compared."""
-    folder = _folder(directory, finding)
+    folder = _finding_folder(directory, finding)
     with translate_read_errors(folder):
         contents = json.loads((folder / "finding.json").read_bytes())
         data = (folder / "case.npz").read_bytes()
@@ -182,7 +189,7 @@ def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
             raise ConfigError(message, code="mismatch")
 
         values = {"model_round": finding.round, **contents}
-        case = Case.join(finding.device, values, _unpack(data))
+        case = Case.join(finding.device, values, _read_npz(data))
         return case, contents["scale"]
 
 
@@ -190,7 +197,7 @@ def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
     """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
     file = directory / AUDITS / "replies" / f"{round}.npz"
     with translate_read_errors(file):
-        arrays = _unpack(file.read_bytes())
+        arrays = _read_npz(file.read_bytes())
         devices = {name.partition("/")[0] for name in arrays}
         return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
 
@@ -256,14 +263,14 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
     }
 
 
-def _folder(directory: Path, finding: Finding) -> Path:
+def _finding_folder(directory: Path, finding: Finding) -> Path:
     # A device can have several findings in a round, but only one for a wrong reply.
     is_suspension = finding.kind in ("unanswered", "overdue") and not finding.is_ban
     suffix = f"-{finding.kind}" if is_suspension or finding.kind == "key" else ""
     return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
 
 
-def _unpack(data: bytes) -> _Arrays:
+def _read_npz(data: bytes) -> _Arrays:
     try:
         return dict(np.load(BytesIO(data), allow_pickle=False))
     except (zipfile.BadZipFile, EOFError, RuntimeError) as error:

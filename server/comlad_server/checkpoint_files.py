@@ -26,8 +26,8 @@ from comlad.errors import ConfigError
 from comlad.files import replacing
 
 _FORMAT_VERSION = 6
-_HEADER = "header"
-_MODEL = "model"
+_HEADER_KEY = "header"
+_MODEL_KEY = "model"
 _DIGEST_BYTES = 32
 _SEPARATE_MODEL_BYTES = 2**24  # a model of at least this size gets its own file
 _READ_BYTES = 2**20
@@ -60,12 +60,12 @@ def write_checkpoint(
     header = {"format": _FORMAT_VERSION, **header}
     arrays = dict(arrays)
     try:
-        if arrays[_MODEL].nbytes >= _SEPARATE_MODEL_BYTES:
+        if arrays[_MODEL_KEY].nbytes >= _SEPARATE_MODEL_BYTES:
             with replacing(path.with_suffix(".npy")) as file:
-                np.save(file, arrays.pop(_MODEL))
-                header[_MODEL] = _digest(file).hex()
-        text = np.frombuffer(json.dumps(header).encode(), np.uint8)
-        _write_arrays(path, {_HEADER: text, **arrays})
+                np.save(file, arrays.pop(_MODEL_KEY))
+                header[_MODEL_KEY] = _digest(file).hex()
+        encoded_header = np.frombuffer(json.dumps(header).encode(), np.uint8)
+        _write_arrays(path, {_HEADER_KEY: encoded_header, **arrays})
     except OSError:
         with suppress(OSError):  # frees space for other files
             path.with_suffix(".draft").unlink(missing_ok=True)
@@ -90,11 +90,12 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
             file.seek(0)
             arrays = dict(np.load(file, allow_pickle=False))
 
-        header = json.loads(arrays.pop(_HEADER).tobytes())
+        header = json.loads(arrays.pop(_HEADER_KEY).tobytes())
         version = header["format"]
-        _ = header["experiment"]  # a header without it counts as corrupt
-        if _MODEL in header:
-            arrays[_MODEL] = _read_model(path.with_suffix(".npy"), digest=header[_MODEL])
+        if "experiment" not in header:
+            raise KeyError("experiment")
+        if _MODEL_KEY in header:
+            arrays[_MODEL_KEY] = _read_model(path.with_suffix(".npy"), digest=header[_MODEL_KEY])
     except FileNotFoundError as error:
         problem = f"needs {error.filename}, which is missing" if path.exists() else "does not exist"
         raise ConfigError(problem, code="unreadable") from error
@@ -176,13 +177,13 @@ def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
 
 def _digest(file: BinaryIO, omitted: int = 0) -> bytes:
     """Hash a file with SHA-256, leaving the last `omitted` bytes for the caller to read next."""
-    left = file.seek(0, os.SEEK_END) - omitted
+    remaining_bytes = file.seek(0, os.SEEK_END) - omitted
     digest = sha256()
     file.seek(0)
-    while left > 0:
-        data = file.read(min(left, _READ_BYTES))
+    while remaining_bytes > 0:
+        data = file.read(min(remaining_bytes, _READ_BYTES))
         if not data:
             break
         digest.update(data)
-        left -= len(data)
+        remaining_bytes -= len(data)
     return digest.digest()

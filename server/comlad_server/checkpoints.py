@@ -45,7 +45,7 @@ class Checkpoint:
 
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
-    # The result of `ServerTotals.to_table`, or a table with only the key "seconds".
+    # The server's totals (see `ServerTotals.to_table`). An in-process run stores only "seconds".
     totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None  # the file that it was read from
 
@@ -60,15 +60,15 @@ class ServerTotals:
         self.strangers = 0  # peers that were rejected before they joined
         self._restarts: list[Mapping[str, int]] = []
         self._seconds_before = 0.0
-        self._started: float | None = None
+        self._started_at: float | None = None
 
     def start_clock(self) -> None:
-        self._started = time.perf_counter()
+        self._started_at = time.perf_counter()
 
     @property
     def seconds(self) -> float:
         """The duration of the run so far, including the time before restarts."""
-        since_start = 0.0 if self._started is None else time.perf_counter() - self._started
+        since_start = 0.0 if self._started_at is None else time.perf_counter() - self._started_at
         return self._seconds_before + since_start
 
     def to_table(self) -> dict[str, Any]:
@@ -129,13 +129,17 @@ class ServerTotals:
         for layer, size in self._earlier_setup.get(direction, {}).items():
             if size:
                 counts[layer] = counts.get(layer, 0) + size
-        return {"tcp": None, **counts}
+        return {"tcp": None, **counts}  # the key is always present; None if TCP was not counted
 
 
 class Checkpoints:
-    """Writes checkpoints to `directory`/checkpoints, for a run that begins at round `start`.
+    """Writes the checkpoints of a run.
 
-    A checkpoint is due after each multiple of `every` rounds; 0 disables checkpoints.
+    Args:
+        directory: The run's directory. The files go into its subdirectory "checkpoints".
+        prepared: The experiment and its data, which a resumed run must match.
+        every: A checkpoint is due after each multiple of this many rounds; 0 disables checkpoints.
+        start: The round at which this process begins.
     """
 
     def __init__(self, directory: Path, prepared: PreparedRun, every: int, start: int = 0) -> None:
@@ -143,7 +147,7 @@ class Checkpoints:
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
             "files": _file_digests(prepared.experiment),
-            "data_crc32": _crc32(prepared.data),
+            "data_crc32": _training_data_crc32(prepared.data),
         }
         self._every = every
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
@@ -170,9 +174,9 @@ class Checkpoints:
         return {int(path.stem.removeprefix("round-")) for path in paths}
 
     def save(self, checkpoint: Checkpoint) -> Path:
-        """Write a checkpoint and return its path; of the earlier ones, only the newest is kept."""
+        """Write a checkpoint, delete all but the newest two, and return the new one's path."""
         snapshot = checkpoint.snapshot
-        # After a failure, wait until the next one is due.
+        # Set this first, so that a failed write is not retried until the next checkpoint is due.
         self._last_attempted_round = snapshot.round
         header = {
             **self._run_identity,
@@ -210,11 +214,11 @@ def find_checkpoint(
         path = paths[0]
 
     try:
-        checkpoint, data_crc32 = _read(path, prepared.experiment)
+        checkpoint, data_crc32 = _read_matching_checkpoint(path, prepared.experiment)
     except ConfigError as error:
         message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
         raise ConfigError(message, key=error.key, code=error.code) from error
-    if data_crc32 != _crc32(prepared.data):
+    if data_crc32 != _training_data_crc32(prepared.data):
         message = f"checkpoint {path} was written with different training data"
         raise ConfigError(message, code="mismatch")
     return checkpoint
@@ -243,7 +247,7 @@ def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
     for older in list_checkpoints(path.parent):
         if older.name < path.name:
             with suppress(ConfigError):
-                _read(older, experiment)
+                _read_matching_checkpoint(older, experiment)
                 return f"; use the previous checkpoint with --resume-from {older}"
     return ""
 
@@ -260,14 +264,14 @@ def _file_digests(experiment: Experiment) -> dict[str, str]:
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
 
 
-def _crc32(data: Data) -> int:
+def _training_data_crc32(data: Data) -> int:
     checksum = 0
     for name in sorted(data.train):
         checksum = zlib.crc32(np.ascontiguousarray(data.train[name]).data, checksum)
     return checksum
 
 
-def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
+def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     """Read and validate a checkpoint; also return the checksum of its training data."""
     header, arrays = read_checkpoint(path)
     # The round trip through JSON gives the settings the same types as in the header.
@@ -292,14 +296,15 @@ def _read(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
     return checkpoint, header["data_crc32"]
 
 
-def _check_settings(earlier: Mapping[str, Any], present: Mapping[str, Any]) -> None:
+def _check_settings(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
     # `rounds` is checked last: it is a fixed setting only with [privacy], so adding or removing
     # that table should be reported instead.
-    names = sorted({**present, **earlier}, key=lambda name: name == "rounds")
+    all_settings = {**current, **earlier}
+    names = sorted(all_settings, key=lambda name: name == "rounds")
     for name in names:
         old = earlier.get(name)
-        new = present.get(name)
+        new = current.get(name)
         if old == new:
             continue
 

@@ -32,7 +32,7 @@ FINAL_FILES = (
     "model.safetensors",
     "dashboard.html",
 )
-# The number of rounds that count towards the privacy budget.
+# The file with the number of rounds that count towards the privacy budget.
 SENT_ROUNDS = "sent-rounds.txt"
 
 
@@ -91,7 +91,8 @@ def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: boo
         problem = f"contains a finished run, which resuming from {resumed.path} would replace;"
     else:
         results = _existing_results(directory)
-        if not results or (resume and results == ["rounds.jsonl"]):
+        is_restart_after_crash = resume and results == ["rounds.jsonl"]
+        if not results or is_restart_after_crash:
             return
         if resume:
             problem = "contains results, but no checkpoint from which this experiment can resume;"
@@ -145,7 +146,7 @@ def _existing_results(directory: Path) -> list[str]:
     if list_checkpoints(directory / "checkpoints"):
         names.append("checkpoints")
 
-    if rounds.is_file() and not rounds.stat().st_size:
+    if rounds.is_file() and rounds.stat().st_size == 0:
         has_model = "model.npy" in names or "checkpoints" in names
         if not has_model or summary_in(directory).get("rounds") == 0:
             return []  # the run ended before its first round

@@ -49,6 +49,8 @@ class Results(AbstractContextManager["Results"]):
     """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
 
     Args:
+        directory: The output directory, which is created and locked.
+        experiment: The experiment that is written to experiment.toml.
         resumed: The checkpoint to continue from; later rounds are removed from rounds.jsonl.
         resume: True with --resume. If the same experiment crashed before its first checkpoint,
             excluded devices then stay excluded, and spent privacy budget stays spent.
@@ -77,20 +79,22 @@ class Results(AbstractContextManager["Results"]):
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.repeated_rounds = 0  # rounds after the checkpoint, which run again
         self.totals = ServerTotals(experiment.devices.count)
-        self._best_rounds: int | None = None  # of the model in best/
+        self._best_rounds: int | None = (
+            None  # the number of rounds that produced the model in best/
+        )
 
         with writing(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
             path = directory / "rounds.jsonl"
-            self._rounds = on_error.enter_context(path.open("ab+", buffering=0))
+            self._rounds_file = on_error.enter_context(path.open("ab+", buffering=0))
             _lock_directory(directory, on_error)
             if not overwrite:
                 check_no_results(directory, resumed, resume=resume)
 
-            is_same = _has_experiment(directory, experiment)
-            if is_new and not is_same:  # any experiment.toml was written by the user
+            is_same_experiment = _has_experiment(directory, experiment)
+            if is_new and not is_same_experiment:  # any experiment.toml was written by the user
                 _back_up_experiment(directory)
-            is_restart = resume and is_same
+            is_restart = resume and is_same_experiment
             if resumed is None:
                 _remove_earlier_state(directory, keep_bans_and_budget=is_restart)
             else:
@@ -100,8 +104,8 @@ class Results(AbstractContextManager["Results"]):
             kept_bytes = 0 if resumed is None else resumed.rounds_bytes
             if resumed is not None or (is_restart and not overwrite):
                 self._restore_totals(kept_bytes)
-            self._rounds.truncate(kept_bytes)
-            self._rounds.seek(0, os.SEEK_END)
+            self._rounds_file.truncate(kept_bytes)
+            self._rounds_file.seek(0, os.SEEK_END)
             self._chain = last_link(directory)
 
             _remove_final_files(directory)
@@ -118,25 +122,25 @@ class Results(AbstractContextManager["Results"]):
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
         line, chain = encode_record(record, self._chain)
-        before = self._rounds.tell()
+        previous_size = self._rounds_file.tell()
         try:
             while line:
-                written = self._rounds.write(line)
+                written = self._rounds_file.write(line)
                 line = line[written:]
         except OSError:
-            with _name_in_error(self.directory / "rounds.jsonl"):
-                self._rounds.truncate(before)
+            with _add_path_to_errors(self.directory / "rounds.jsonl"):
+                self._rounds_file.truncate(previous_size)
                 raise
         self.rounds += 1
         self._chain = chain
 
     def rounds_bytes(self) -> int:
         """The size of rounds.jsonl."""
-        return self._rounds.tell()
+        return self._rounds_file.tell()
 
     def sync(self) -> None:
         """Flush rounds.jsonl to the disk."""
-        os.fsync(self._rounds.fileno())
+        os.fsync(self._rounds_file.fileno())
 
     def finish_run(
         self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
@@ -150,11 +154,11 @@ class Results(AbstractContextManager["Results"]):
         description = describe_model(prepared, model)
         if len(buffers):
             path = self.directory / "buffers.npy"
-            with _name_in_error(path), replacing(path) as file:
+            with _add_path_to_errors(path), replacing(path) as file:
                 np.save(file, buffers)
             objective = objective.with_buffers(buffers)
         path = self.directory / "model.npy"
-        with _name_in_error(path):
+        with _add_path_to_errors(path):
             save_model(path, model, self.rounds, is_final="stopped" not in summary)
         with _exporting(self.directory / EXPORTED) as draft:
             write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
@@ -167,7 +171,7 @@ class Results(AbstractContextManager["Results"]):
     def update_run(
         self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
     ) -> None:
-        """After `finish_run`, rewrite the files that reports on the final model can change."""
+        """Rewrite best/ and summary.json, after the devices have evaluated the final model."""
         self._write_best(prepared, session)
         _write_json(self.directory / "summary.json", summary)
 
@@ -202,7 +206,7 @@ class Results(AbstractContextManager["Results"]):
         with path.open("rb") as file:
             sizes = (len(line) for line in file if line.endswith(b"\n"))
             kept_sizes = list(islice(sizes, self.rounds))
-            self.repeated_rounds = sum(1 for _ in sizes)
+            self.repeated_rounds = sum(1 for _ in sizes)  # the lines that `islice` left unread
 
         if len(kept_sizes) != self.rounds or sum(kept_sizes) != resumed.rounds_bytes:
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
@@ -268,14 +272,14 @@ def _remove_final_files(directory: Path) -> None:
 
 
 def _write_json(path: Path, contents: Mapping[str, Any]) -> None:
-    with _name_in_error(path), replacing(path) as file:
+    with _add_path_to_errors(path), replacing(path) as file:
         file.write(json.dumps(contents, indent=2).encode() + b"\n")
 
 
 @contextmanager
 def _exporting(path: Path) -> Iterator[Path]:
     """Yield a draft directory, and move it to `path` if the block has created it."""
-    with _name_in_error(path):
+    with _add_path_to_errors(path):
         # A partial export might load with random weights, so it is renamed when complete.
         draft = path.with_suffix(".draft")
         shutil.rmtree(draft, ignore_errors=True)
@@ -302,7 +306,7 @@ def _remove_export(path: Path) -> None:
         names = (path / _EXPORT_LIST).read_text("utf-8").splitlines()
         exported = {path / name for name in names}
         present = {path, *path.rglob("*")}
-        for file in sorted(exported & present, reverse=True):  # directories come last
+        for file in sorted(exported & present, reverse=True):  # a directory follows its contents
             with suppress(OSError):
                 if file.is_dir():
                     file.rmdir()
@@ -315,7 +319,7 @@ def _encode_experiment(experiment: Experiment) -> bytes:
 
 
 @contextmanager
-def _name_in_error(path: Path) -> Iterator[None]:
+def _add_path_to_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:

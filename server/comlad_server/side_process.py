@@ -74,7 +74,7 @@ class SideProcess:
             self._process.send_signal(number or signal.SIGKILL)
 
     def end(self, timeout_s: float) -> str:
-        """Tell the process that the run is over, and wait for it; returns its stdout."""
+        """Tell the process that the run is over, wait for it, and return its stdout."""
         if self._process is None:
             return ""
         with self._files:
@@ -98,8 +98,8 @@ class SideProcess:
             self._link.shutdown(socket.SHUT_WR)
 
         status = process.wait()
-        has_failed = status > 0 or (status < 0 and not self._is_killed)  # negative: by a signal
-        if has_failed:
+        was_killed_by_others = status < 0 and not self._is_killed  # negative means a signal
+        if status > 0 or was_killed_by_others:
             self._errors.seek(0)
             errors = self._errors.read().strip() or "no reason given"
             self._warn(errors.splitlines()[-1])

@@ -110,7 +110,7 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
         return save_and_evaluate(*arguments)
 
     def hurry(*arguments: Any) -> Any:
-        monkeypatch.setattr(_pending_reply, "_WORKING_S", 0.01)  # too often for a round
+        monkeypatch.setattr(_pending_reply, "_WORKING_INTERVAL_S", 0.01)  # too often for a round
         return receive(*arguments)
 
     receive = FinalModelRequest.receive

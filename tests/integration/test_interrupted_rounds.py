@@ -153,7 +153,7 @@ def test_a_computing_device_tells_the_server(
     tmp_path: Path, computations: Computations, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     working = Event()
-    monkeypatch.setattr(_pending_reply, "_WORKING_S", 0.01)
+    monkeypatch.setattr(_pending_reply, "_WORKING_INTERVAL_S", 0.01)
     monkeypatch.setattr("comlad_server._dispatch.Dispatcher.working", lambda *_: working.set())
     with loopback_server(SMALL, tmp_path) as server, server.devices((0,), (1, 2)):
         assert working.wait(PATIENCE_S)

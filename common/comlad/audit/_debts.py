@@ -32,7 +32,8 @@ class Debt:
     Attributes:
         case: The reply, with any state that has already arrived.
         round: The round whose audit suspended the device.
-        scale: `Verdict.scale` at that time. A later rollback must not narrow the tolerance.
+        scale: The gradient magnitude that set the rounding tolerance at that time. It is kept so
+            that a later rollback cannot narrow the tolerance.
         verdict: Set once the reply has turned out to be wrong.
     """
 
@@ -132,5 +133,5 @@ class Debts:
 
     def _overdue_rounds(self, device: int) -> list[int]:
         """The rounds after which a debt of this device was declared overdue."""
-        own = [finding for finding in self._findings if finding.device == device]
-        return [finding.round for finding in own if finding.kind == "overdue"]
+        device_findings = [finding for finding in self._findings if finding.device == device]
+        return [finding.round for finding in device_findings if finding.kind == "overdue"]

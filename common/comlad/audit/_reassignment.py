@@ -26,7 +26,7 @@ class Reassignment(RoundHook):
     Args:
         count: N, the number of devices.
         copies: The subsets that only repeat data, and need no substitute.
-        saved: The result of `state` in a checkpoint; None for a new run.
+        saved: This hook's state from a checkpoint; None for a new run.
     """
 
     name = "reassignment"
@@ -61,13 +61,13 @@ class Reassignment(RoundHook):
         movable = np.flatnonzero(~np.isin(planned_subsets, self._copies))
         device_scores = self._scores["devices"][movable]
         subset_scores = self._scores["subsets"][planned_subsets[movable]]
-        count = np.count_nonzero(device_scores)
+        unreliable_count = np.count_nonzero(device_scores)
 
         least_reliable_first = np.argsort(-device_scores, kind="stable")
-        unreliable = movable[least_reliable_first[:count]]
+        unreliable = movable[least_reliable_first[:unreliable_count]]
         # Donors hold the least missed subsets. Ties go to the less reliable device.
         least_missed_first = np.lexsort((-device_scores, subset_scores))
-        donors = movable[least_missed_first[:count]]
+        donors = movable[least_missed_first[:unreliable_count]]
 
         # Unreliable devices take the donors' subsets, and reliable donors take the vacated ones.
         reliable_donors = np.setdiff1d(donors, unreliable)

@@ -78,8 +78,10 @@ def chunk_size(size: int, receivers: int = 1) -> int:
     The result is a power of two from 64 KiB to 1 MiB. It exceeds 64 KiB only for messages of 8 MiB
     or more, and it shrinks with many receivers, because each of them buffers a chunk.
     """
-    wanted = min(size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES)
-    exponent = max(wanted, SMALL_CHUNK_BYTES).bit_length() - 1
+    target_size = min(
+        size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES
+    )
+    exponent = max(target_size, SMALL_CHUNK_BYTES).bit_length() - 1  # log2, rounded down
     return 1 << exponent
 
 
@@ -94,14 +96,14 @@ def encode_chunk(
     if is_last and start == 0:
         return pieces
     head = pb.Chunk(plan_id=plan_id, offset=start, last=is_last).SerializeToString()
-    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, list(_window(pieces, start, end)))
+    data = as_field(pb.Chunk.DATA_FIELD_NUMBER, list(_slice_pieces(pieces, start, end)))
     return as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
 
 
 def windows(pieces: Sequence[Buffer], size: int, offset: int = 0) -> Iterator[bytes]:
     """Yield the concatenated pieces from `offset` on, in blocks of `size` bytes."""
     for start in range(offset, total_size(pieces), size):
-        yield b"".join(_window(pieces, start, start + size))
+        yield b"".join(_slice_pieces(pieces, start, start + size))
 
 
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
@@ -148,10 +150,10 @@ def _value_bounds(message: memoryview, start: int) -> tuple[int, int]:
     after_tag = start + 1
     if wire_type == _FIXED32:
         return after_tag, after_tag + 4
-    number, after_varint = read_varint(message, after_tag)
+    varint_value, after_varint = read_varint(message, after_tag)
     if wire_type == _VARINT:
         return after_tag, after_varint
-    return after_varint, after_varint + number
+    return after_varint, after_varint + varint_value  # the varint is the value's length
 
 
 def field_number(tag: int) -> int:
@@ -200,7 +202,7 @@ def parse(kind: type[M], data: Buffer) -> M:
 def starts_with_event(request: Buffer, event: str) -> bool:
     """Return True if a serialized TrainRequest starts with this event, such as "report"."""
     number = pb.TrainRequest.DESCRIPTOR.fields_by_name[event].number
-    tag = field_head(number, 0)[:1]
+    tag = field_head(number, size=0)[:1]
     return request[:1] == tag
 
 
@@ -218,7 +220,7 @@ def too_large(size: int, limit: int) -> MessageError:
     return MessageError(message, Status.RESOURCE_EXHAUSTED, code="wrong-size")
 
 
-def _window(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryview]:
+def _slice_pieces(pieces: Sequence[Buffer], start: int, end: int) -> Iterator[memoryview]:
     """Yield views of the byte range from `start` to `end` of the concatenated pieces."""
     for piece in pieces:
         if start < len(piece) and end > 0:
