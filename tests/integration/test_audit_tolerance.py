@@ -79,7 +79,7 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
     claim(monkeypatch, **claimed)
 
     with loopback_server(experiment(**changes), tmp_path) as server:
-        with pytest.raises(ServerRefusedError, match="can turn a rounding error into a full"):
+        with pytest.raises(ServerRefusedError, match="can amplify a rounding error"):
             server.connect([2]).result(PATIENCE_S)
         server.stop()
     with raises("conflict", "audit.heterogeneous"):

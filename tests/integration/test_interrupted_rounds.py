@@ -75,11 +75,11 @@ def test_an_audit_asks_again_after_a_disconnect(
 ) -> None:
     tables = SMALL | {"estimator": {"kind": "byz-dm21"}, "audit": {"per_round": 3, "closing": 0}}
 
-    def break_once(request: Any, state: Any) -> Any:
+    def break_once(request: Any, state: Any, offset: int) -> Any:
         if request.device == 0 and server.count("gone") == 0:
             link.break_now()
             return []
-        return state_chunks(request, state)
+        return state_chunks(request, state, offset)
 
     monkeypatch.setattr(_client, "state_chunks", break_once)
     with (
