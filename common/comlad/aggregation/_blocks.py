@@ -25,7 +25,7 @@ _MAX_ROWS_OF_WIDE_BLOCK = 24
 # A lazy `Rows` matrix is read with one numpy call per row, and threads contend for the GIL between
 # short calls. Its blocks are therefore at least this many times as wide as those of an array.
 _LAZY_WIDTH_FACTOR = 4
-# The blocks of a lazy matrix also hold about this many values or more, however few rows it has.
+# The blocks of a lazy matrix also hold at least about this many values, even if it has few rows.
 _LAZY_BLOCK_VALUES = 2 * BLOCK_VALUES
 # Smaller matrices are processed in the calling thread.
 _MIN_VALUES_FOR_THREADS = 2**22
@@ -40,7 +40,8 @@ Vectors = NDArray[np.floating]  # one vector per row, in float32 or float64
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
 _Result = TypeVar("_Result")
-# Pools are reused across rounds, because starting threads adds 10% to the work.
+# Maps a thread count and a name to a function that returns a thread pool. Pools are reused across
+# rounds, because starting threads adds 10% to the work.
 _cached_pool_getter = cache(fork_safe_pool)
 
 
@@ -126,10 +127,10 @@ def map_column_blocks(
     starts = range(0, last_start + 1, width)
     blocks = [slice(start, end) for start, end in pairwise([*starts, dimension])]
     if out is None:  # the first block determines the shape and the dtype
-        first = blocks.pop(0)
-        part = function(vectors[:, first])
-        out = np.empty((*part.shape[:-1], dimension), part.dtype)
-        out[..., first] = part
+        first_columns = blocks.pop(0)
+        first_result = function(vectors[:, first_columns])
+        out = np.empty((*first_result.shape[:-1], dimension), first_result.dtype)
+        out[..., first_columns] = first_result
 
     def fill(columns: slice) -> None:
         out[..., columns] = function(vectors[:, columns])
@@ -144,16 +145,16 @@ def _block_width(vectors: Matrix, height: int) -> int:
     if height <= _MAX_ROWS_OF_WIDE_BLOCK:
         width = WIDE_BLOCK_COLUMNS
     else:
-        aligned_width = _align(BLOCK_VALUES // height)
+        aligned_width = _align_down(BLOCK_VALUES // height)
         width = max(aligned_width, _COLUMN_ALIGNMENT)
     if not isinstance(vectors, Rows):
         return width
 
-    lazy_width = max(_LAZY_WIDTH_FACTOR * width, _align(_LAZY_BLOCK_VALUES // height))
+    lazy_width = max(_LAZY_WIDTH_FACTOR * width, _align_down(_LAZY_BLOCK_VALUES // height))
     return min(lazy_width, vectors.shape[1])
 
 
-def _align(width: int) -> int:
+def _align_down(width: int) -> int:
     """Round down to a multiple of `_COLUMN_ALIGNMENT`."""
     return width // _COLUMN_ALIGNMENT * _COLUMN_ALIGNMENT
 
@@ -184,25 +185,25 @@ def _map_in_threads(
     function: Callable[[slice], _Result], blocks: list[slice], vectors: Matrix
 ) -> Iterator[_Result]:
     """Apply a function to the blocks of a matrix, and yield the results in order."""
-    workers = 1
+    thread_count = 1
     if vectors.size >= _MIN_VALUES_FOR_THREADS:
-        workers = min(available_cores(), len(blocks))
-    if workers <= 1:
+        thread_count = min(available_cores(), len(blocks))
+    if thread_count <= 1:
         yield from map(function, blocks)
         return
 
-    errors = np.geterr()  # worker threads do not inherit these settings
+    error_settings = np.geterr()  # worker threads do not inherit these settings
 
-    def work(batch: list[slice]) -> list[_Result]:
-        with np.errstate(**errors):
+    def process_batch(batch: list[slice]) -> list[_Result]:
+        with np.errstate(**error_settings):
             return [function(block) for block in batch]
 
     # A task keeps all its results in memory. With many rows, each result can be as large as an n×n
     # Gram matrix, so each task then gets a single block.
     max_batch_size = _MAX_BLOCKS_PER_TASK if len(vectors) <= _MAX_ROWS_OF_WIDE_BLOCK else 1
-    batch_size = min(math.ceil(len(blocks) / workers), max_batch_size)
+    batch_size = min(math.ceil(len(blocks) / thread_count), max_batch_size)
     batches = [blocks[start : start + batch_size] for start in range(0, len(blocks), batch_size)]
 
-    get_pool = _cached_pool_getter(workers, "aggregation")
-    for results in get_pool().map(work, batches):
+    get_pool = _cached_pool_getter(thread_count, "aggregation")
+    for results in get_pool().map(process_batch, batches):
         yield from results

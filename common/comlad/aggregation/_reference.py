@@ -45,13 +45,14 @@ class MoNNA(NeedsHonestMajority):
     uses_weights = True
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
-        # Proof of the bound: k ≤ f Byzantine vectors replace k honest x_j, and are no farther from
-        # the trusted x_t. So (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖ over the replaced vectors.
-        # That is at most 2√(k Σ‖x_j − x_t‖²) over all honest vectors, where the sum is
-        # (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
+        # Proof of the bound, where x_t is the trusted vector:
+        # 1. k ≤ f Byzantine vectors replace k honest vectors x_j, and are no farther from x_t.
+        # 2. So (n − f)‖aggregate − x̄‖ ≤ 2 Σ‖x_j − x_t‖, summed over the replaced vectors.
+        # 3. By Cauchy–Schwarz, this is at most 2√(kS), with S = Σ‖x_i − x_t‖² over all honest x_i.
+        # 4. S = (n − f)(V + ‖x_t − x̄‖²) ≤ (n − f)²V.
         n = self._checked_count(vectors, context)
-        trusted = vectors[trusted_row(self.trusted, context)]
-        nearest_first = context.ascending(squared_distances_to(vectors, trusted))
+        trusted_vector = vectors[trusted_row(self.trusted, context)]
+        nearest_first = context.ascending(squared_distances_to(vectors, trusted_vector))
         return mean_of_first(vectors, nearest_first, context.weights, count=n - context.f)
 
 
@@ -91,8 +92,8 @@ class NormThresholding(Component):
         if self.beta is None:
             return f
         # Subtract a margin before rounding up: in floating point, (1 - 0.7) * 10 is above 3.
-        kept = math.ceil((1 - self.beta) * n - 1e-9)
-        return n - max(kept, 1)
+        kept_count = math.ceil((1 - self.beta) * n - 1e-9)
+        return n - max(kept_count, 1)
 
     def shortfall(self, n: int, f: int) -> str | None:
         if f >= 0 and 0 <= self.removed_count(n, f) < n:
@@ -130,16 +131,16 @@ class FLTrust(Component):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
-        root = trusted_row(self.trusted, context)
+        root_row = trusted_row(self.trusted, context)
         row_norms = norms(vectors)
         # Dividing a zero vector by infinity keeps it zero. Below, indexing with None keeps each
         # divisor a float64 array, so that float32 vectors are divided in float64.
         divisors = np.where(row_norms > 0, row_norms, np.inf)
-        trusted_direction = vectors[root] / divisors[root, None]
+        trusted_direction = vectors[root_row] / divisors[root_row, None]
 
         weighted_total = 0.0
         total_trust = 0.0
-        for row in np.delete(np.arange(len(vectors)), root):
+        for row in np.delete(np.arange(len(vectors)), root_row):
             # Normalize first, since a product with a huge vector could overflow.
             unit_vector = vectors[row] / divisors[row, None]
             cosine = float(unit_vector @ trusted_direction)
@@ -148,5 +149,5 @@ class FLTrust(Component):
                 total_trust += cosine
 
         if total_trust == 0:
-            return np.array(vectors[root], np.float64)
-        return np.array(weighted_total * (row_norms[root] / total_trust), np.float64)
+            return np.array(vectors[root_row], np.float64)
+        return np.array(weighted_total * (row_norms[root_row] / total_trust), np.float64)

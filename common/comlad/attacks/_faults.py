@@ -66,7 +66,10 @@ class _DelayedAttack(Validated):
     def _state_with(self, view: View, array: Vector) -> StateVectors:
         """Add this round's array to the state, and drop the arrays that no later round needs."""
         oldest_needed_round = view.round + 1 - self.delay
-        state = {key: old for key, old in view.state.items() if int(key) >= oldest_needed_round}
+        state = {}
+        for round_key, old_array in view.state.items():
+            if int(round_key) >= oldest_needed_round:
+                state[round_key] = old_array
         state[str(view.round)] = array
         return state
 
@@ -135,12 +138,12 @@ class BitFlip(Validated):
 
         bit_count = 8 * dtype.itemsize
         if self.bit == "sign":
-            positions = np.array([bit_count - 1])
+            bit_positions = np.array([bit_count - 1])  # broadcasts to all coordinates
         else:
-            positions = view.rng.integers(bit_count, size=width)
+            bit_positions = view.rng.integers(bit_count, size=width)
 
         unsigned = np.dtype(f"u{dtype.itemsize}")
-        masks = is_affected.astype(unsigned) << positions.astype(unsigned)
+        masks = is_affected.astype(unsigned) << bit_positions.astype(unsigned)
         bit_patterns = honest_vector.view(unsigned)
         flipped = bit_patterns ^ masks
         return np.asarray(flipped).view(dtype)

@@ -130,18 +130,15 @@ def parse_identity(uri: str) -> PeerIdentity:
             return identity
     prefix = _URI_PREFIX + _DEVICES_PREFIX
     if not uri.startswith(prefix):
-        raise invalid_value_error(
-            "name",
-            uri[:100],
-            f"must be {prefix}IDS, {SERVER_IDENTITY.uri} or {WATCHER_IDENTITY.uri}",
-        )
+        requirement = f"must be {prefix}IDS, {SERVER_IDENTITY.uri} or {WATCHER_IDENTITY.uri}"
+        raise invalid_value_error("name", uri[:100], requirement)  # the URI is untrusted
     ranges = parse_ranges("name", uri.removeprefix(prefix))
     return PeerIdentity("devices", tuple(sorted(ranges, key=lambda ids: ids.start)))
 
 
 @dataclass(frozen=True, slots=True)
 class TlsCredentials:
-    """The PEM credentials of a TLS peer: the CA's certificate, its own, and its private key."""
+    """The PEM files of a TLS peer: the CA's certificate, and the peer's certificate and key."""
 
     directory: Path
     ca: bytes = field(repr=False)
@@ -179,6 +176,7 @@ def key_directories(directory: Path) -> dict[str, PeerIdentity]:
     """Map the name of each certificate subdirectory to the identity that the name denotes."""
     directories = {}
     for entry in directory.iterdir():
+        # Turn a name such as "devices-0-4" or "server" into the end of an identity's URI.
         role, _, ids = entry.name.partition("-")
         name = _DEVICES_PREFIX + ids if ids else role
         with suppress(ConfigError):  # the entry is not a certificate directory
