@@ -74,8 +74,8 @@ class Experiment:
     privacy: Privacy | None = None
     attack_options: AttackOptions = field(default_factory=AttackOptions)  # shared by all kinds
     network: Network | None = None
-    # Maps a preset, [audit] or coding.load to the dotted keys whose defaults it has set. This is
-    # used only in messages.
+    # A preset, [audit] and coding.load each change the defaults of other keys. This maps each such
+    # source to the dotted names of those keys. It is used only in messages.
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -142,12 +142,12 @@ class Experiment:
 
     @property
     def keeps_subsets(self) -> bool:
-        """True if device k computes only subset k in every round."""
+        """True if device k computes gradients only on data subset k, in every round."""
         return self.coding == Cyclic(load=1, tasks="fixed")
 
     @property
     def byzantine(self) -> frozenset[int]:
-        """The Byzantine devices, unless they are redrawn in every round."""
+        """The IDs of the Byzantine devices. They apply only if `devices.redraw` is false."""
         return byzantine_devices(self.devices, self.seed)
 
     @property
@@ -183,9 +183,14 @@ class Experiment:
         devices = self.devices
         is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
-        certified = dict(enumerate(devices.samples or ()))
+        certified_counts = dict(enumerate(devices.samples or ()))
         return Weighting.from_counts(
-            stated, tolerate, certified, devices.cap, are_trusted=is_central, caps_by_default=True
+            stated,
+            tolerate,
+            certified_counts,
+            devices.cap,
+            are_trusted=is_central,
+            caps_by_default=True,
         )
 
     def load_data(self) -> Data:
@@ -212,21 +217,21 @@ class Experiment:
         if devices.wait_budget is None:
             return
 
-        other_devices = devices.participants - 1
+        other_device_count = devices.participants - 1
         f = devices.tolerated_per_round
         if devices.missing == "fault":  # the missing device counts as one of the f faults
             f = max(f - 1, 0)
-        if other_devices == 0:
+        if other_device_count == 0:
             cause = "a round has only one device"
-        elif devices.required_replies > other_devices:
+        elif devices.required_replies > other_device_count:
             cause = f"the quorum is {devices.required_replies}"
         elif len(set(devices.always_await)) == devices.count:
             cause = "always_await lists all devices"
         elif devices.max_staleness:
             return  # cached updates stand in for the missing replies
-        elif other_devices <= 2 * f:
+        elif other_device_count <= 2 * f:
             cause = f"f = {f} requires {2 * f + 1} replies"
-        elif shortfall := self.aggregator.shortfall(other_devices, f):
+        elif shortfall := self.aggregator.shortfall(other_device_count, f):
             cause = shortfall
         else:
             return
@@ -271,9 +276,9 @@ class Experiment:
         """Raise ConfigError if asynchronous rounds cache too few updates for the aggregator."""
         devices = self.devices
         f = devices.tolerated
-        cached = devices.participants * (devices.max_staleness + 1)
-        if cached <= 2 * f or self.aggregator.shortfall(min(cached, devices.count), f):
-            requirement = f"must be larger, because at most {cached} updates would be cached"
+        cached_count = devices.participants * (devices.max_staleness + 1)
+        if cached_count <= 2 * f or self.aggregator.shortfall(min(cached_count, devices.count), f):
+            requirement = f"must be larger, because at most {cached_count} updates would be cached"
             hint = f"the aggregator needs more to withstand {f} attackers"
             raise invalid_value_error(
                 "[devices] max_staleness", devices.max_staleness, requirement, hint

@@ -58,8 +58,8 @@ class Changes:
         """Like `read`, but raise ConfigError if an axis makes an assignment ineffective."""
         study = self.read(path)
         for assignment in self.assignments:
-            others = [other for other in self.assignments if other != assignment]
-            study_without_assignment = replace(self, assignments=others).read(path)
+            other_assignments = [other for other in self.assignments if other != assignment]
+            study_without_assignment = replace(self, assignments=other_assignments).read(path)
             changes_experiment = study_without_assignment.experiment != study.experiment
             if not changes_experiment:
                 continue
@@ -200,46 +200,52 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     Raises:
         ConfigError: The rows do not all have the same seeds.
     """
-    finished = {directory: read_run(directory) for directory in runs}
-    groups = _with_labels(_group_by_experiment(finished))
+    runs_by_directory = {directory: read_run(directory) for directory in runs}
+    groups = _with_labels(_group_by_experiment(runs_by_directory))
     seeds = _common_seeds(groups)
 
-    axis = {}
+    overrides_by_label = {}
     results: dict[tuple[str, ...], list[RunResult]] = {}
     for label, group in groups.items():
         # Keep the parts of the experiment that the figure captions describe.
-        axis[label] = {
+        overrides_by_label[label] = {
             key: group.experiment.get(key, {}) for key in ("problem", "devices", "attack")
         }
         results[(label,)] = [group.runs[seed] for seed in seeds]
 
-    last_experiment, _ = list(finished.values())[-1]
+    last_experiment, _ = list(runs_by_directory.values())[-1]
     study = Study(
         name=out.name,
         experiment={"rounds": last_experiment["rounds"]},
         directory=Path(),
-        axes={"experiment": axis},
+        axes={"experiment": overrides_by_label},
         seeds=seeds,
         pdf=pdf,
     )
     _write_and_print(Report(StudyResults(study, results)), out, as_json)
 
 
-def _group_by_experiment(finished: Mapping[Path, tuple[Tables, RunResult]]) -> list[_SeedGroup]:
+def _group_by_experiment(
+    runs_by_directory: Mapping[Path, tuple[Tables, RunResult]],
+) -> list[_SeedGroup]:
     """Group the runs whose experiments differ only in the seed."""
-    starts = {(tables.get("start_from"), tables["seed"]) for tables, _ in finished.values()}
-    seeds_per_start = Counter(start for start, _ in starts)
+    start_seed_pairs = {
+        (tables.get("start_from"), tables["seed"]) for tables, _ in runs_by_directory.values()
+    }
+    seeds_per_start = Counter(start for start, _ in start_seed_pairs)
 
     groups: dict[str, _SeedGroup] = {}
-    for directory, (tables, result) in finished.items():
+    for directory, (tables, result) in runs_by_directory.items():
         experiment = dict(tables)
         seed = experiment.pop("seed")
 
-        # Each seed may start from its own model. Replace the seed in such a path by a placeholder
+        # Each seed may start from its own model. Replace the seed in such a path with a placeholder
         # (out/clean-0 becomes out/clean-{seed}), so that these runs share a group.
         start = experiment.get("start_from")
         if start and seeds_per_start[start] == 1:
-            experiment["start_from"] = re.sub(rf"(.*\D)0*{seed}(?!\d)", r"\1{seed}", start)
+            # This matches the last number that equals the seed, including any leading zeros.
+            seed_pattern = rf"(.*\D)0*{seed}(?!\d)"
+            experiment["start_from"] = re.sub(seed_pattern, r"\1{seed}", start)
 
         key = json.dumps(experiment, sort_keys=True)
         # A second run with the same experiment and seed starts a new group.
@@ -264,14 +270,14 @@ def _with_labels(groups: Sequence[_SeedGroup]) -> dict[str, _SeedGroup]:
 def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
     """Return the seeds that every group has. Raises ConfigError if the groups differ."""
     seeds_by_label = {label: tuple(sorted(group.runs)) for label, group in groups.items()}
-    distinct = set(seeds_by_label.values())
-    if len(distinct) > 1:
+    distinct_seed_sets = set(seeds_by_label.values())
+    if len(distinct_seed_sets) > 1:
         listing = "; ".join(
             f"{label}: {', '.join(map(str, seeds))}" for label, seeds in seeds_by_label.items()
         )
         message = f"all experiments must have been run with the same seeds, but found {listing}"
         raise ConfigError(message, key="seeds", code="mismatch")
-    return distinct.pop()
+    return distinct_seed_sets.pop()
 
 
 def _warn_of_dropped_runs(report: Report, out: Path) -> None:
@@ -286,7 +292,8 @@ def _warn_of_dropped_runs(report: Report, out: Path) -> None:
 
     with suppress(OSError, ValueError, KeyError, TypeError):  # there is no readable report
         previous = json.loads((out / "results.json").read_bytes())
-        if finished_runs(previous) - finished_runs(report.to_json()):
+        dropped_runs = finished_runs(previous) - finished_runs(report.to_json())
+        if dropped_runs:
             message = "replacing the report in %s; its earlier runs are kept in %s"
             logger.warning(message, out, out / "runs")
 

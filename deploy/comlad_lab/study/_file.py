@@ -1,4 +1,8 @@
-"""Read study files, which sweep an experiment over named axes and seeds."""
+"""Read study files, which sweep an experiment over named axes and seeds.
+
+An *axis* is one thing that the study varies, such as the aggregator. Each of its *labels* names a
+set of overrides of the experiment. A *variant* is a combination of one label from each axis.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -129,9 +133,9 @@ class Study(_Settings):
         for table in self.tables:
             label = table.relative_to
             if label is not None:
-                is_label = all_labels.count(label) == 1
+                occurs_once = all_labels.count(label) == 1
                 require(
-                    is_label, "[table] relative_to", label, "must be a label of exactly one axis"
+                    occurs_once, "[table] relative_to", label, "must be a label of exactly one axis"
                 )
 
         if self.tables and self.tables[0].relative_to:
@@ -144,12 +148,12 @@ class Study(_Settings):
 
     def _check_axis_roles(self) -> None:
         """Check that [tune] and each [table] name only known axes, and each at most once."""
-        tuned = []
+        tuned_axes = []
         if self.tune is not None:
-            tuned = [self.tune.axis]
-            self._require_distinct_axes(tuned + self.tune.worst_axes)
+            tuned_axes = [self.tune.axis]
+            self._require_distinct_axes(tuned_axes + self.tune.worst_axes)
         for table in self.tables:
-            self._require_distinct_axes(table.axes + tuned)
+            self._require_distinct_axes(table.axes + tuned_axes)
 
     def _require_distinct_axes(self, axes: list[str]) -> None:
         for axis in axes:
@@ -165,11 +169,12 @@ class Study(_Settings):
             ConfigError: Some variants simulate their time from a [network] table and others
                 measure it, so that their times cannot be compared.
         """
-        simulated_clock_uses: set[bool] = set()
+        clock_kinds: set[str] = set()
         for labels in product(*self.axes.values()):
             variant = self._variant(labels)
-            simulated_clock_uses.add("network" in variant.tables and self.engine == "inprocess")
-            if len(simulated_clock_uses) > 1:
+            is_simulated = "network" in variant.tables and self.engine == "inprocess"
+            clock_kinds.add("simulated" if is_simulated else "measured")
+            if len(clock_kinds) > 1:
                 message = "only some variants have a [network], so only their time is simulated"
                 fix = "add a [network] table to the experiment"
                 raise ConfigError(f"{message}; {fix}", key="network", code="conflict")
@@ -179,11 +184,11 @@ class Study(_Settings):
         """Apply the overrides of each label in turn, then those of `tune` and `search`."""
         labels_by_axis = dict(zip(self.axes, labels, strict=True))
         tables = {"name": self.name, **self.experiment}
-        last_attacked = tables
+        last_tables_with_attackers = tables
         for axis, label in labels_by_axis.items():
             tables = _with_overrides(tables, self.axes[axis][label])
-            if _table(tables, "devices").get("byzantine"):
-                last_attacked = tables
+            if _subtable(tables, "devices").get("byzantine"):
+                last_tables_with_attackers = tables
 
         if labels in self.chosen:
             _, overrides = self.chosen[labels]
@@ -191,7 +196,7 @@ class Study(_Settings):
 
         # A label that removes the attackers must not also weaken the defense. Keep the number of
         # tolerated devices from the last version of the experiment that still had attackers.
-        return Variant(labels_by_axis, with_kept_tolerance(last_attacked, tables))
+        return Variant(labels_by_axis, with_kept_tolerance(last_tables_with_attackers, tables))
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
         """The experiment of one run, and the source of its devices' local data, if any."""
@@ -222,7 +227,8 @@ class Study(_Settings):
         for variant, label in labels.items():
             overrides = self.axes[self.tune.axis][label]
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.
-            for later_axis, later_label in zip(later_axes, variant[position:], strict=True):
+            later_labels = variant[position:]  # `variant` has no label for the tuned axis
+            for later_axis, later_label in zip(later_axes, later_labels, strict=True):
                 overrides = _with_overrides(overrides, later_axis[later_label])
             chosen[variant] = (label, overrides)
 
@@ -238,6 +244,7 @@ class _StudyKeys(_Settings):
     seeds: int | tuple[int, ...] = 3
 
 
+# The keys of a study file that `read_study` handles itself, rather than through `_StudyKeys`.
 _NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune", "search")
 _FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
 _EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
@@ -304,11 +311,11 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
     """
     if isinstance(source, Path):
         path = source
-        written: Tables = read_toml(source)
+        unmerged: Tables = read_toml(source)
     else:
         path = Path("study")
-        written = source
-    tables, directory = _merge_into_base_file(written, path.parent.absolute(), "from")
+        unmerged = source
+    tables, directory = _merge_into_base_file(unmerged, path.parent.absolute(), key="from")
 
     for assignment in assignments:
         key, _, _ = assignment.partition("=")
@@ -317,22 +324,23 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
             raise ConfigError(message, key="--set", code="conflict")
 
     with error_context(f"{path}:"):
-        _refuse_misplaced_experiment(tables, written)
+        _refuse_misplaced_experiment(tables, unmerged)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
         keys = read_fields(_StudyKeys, top_level, _NESTED_KEYS)
 
-        experiment, base = _merge_into_base_file(
-            _table(tables, "experiment"), directory, "[experiment] from"
+        experiment, experiment_directory = _merge_into_base_file(
+            _subtable(tables, "experiment"), directory, key="[experiment] from"
         )
         if "network" in tables:
-            experiment = _with_overrides(experiment, {"network": _table(tables, "network")})
-        experiment = changed_tables(experiment, assignments, base)
+            experiment = _with_overrides(experiment, {"network": _subtable(tables, "network")})
+        experiment = changed_tables(experiment, assignments, experiment_directory)
 
         result_tables = tables.get("table")
-        if not isinstance(result_tables, list):
-            result_tables = [_table(tables, "table")]
+        if not isinstance(result_tables, list):  # a single [table] instead of several [[table]]
+            result_tables = [_subtable(tables, "table")]
         axes = _read_axes(tables)
 
+        # Start from the top-level keys, and convert those that `Study` stores in a different form.
         settings = dict(vars(keys))
         settings["name"] = keys.name or path.stem
         if isinstance(keys.seeds, int):
@@ -344,27 +352,28 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
         for name, options in (("tune", Tuning), ("search", Search)):
             if name in tables:
                 with error_context(f"[{name}]"):
-                    table = load_references(_table(tables, name), directory)
+                    table = load_references(_subtable(tables, name), directory)
                     settings[name] = read_fields(options, table)
         if keys.claims is not None:
+            # If only a file is given, its function is named `claims`.
             claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
             settings.update(load_references({"claims": claims}, directory))
 
-        return Study(experiment=experiment, directory=base, axes=axes, **settings)
+        return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
 
 
-def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
+def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables) -> None:
     """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table.
 
     Args:
         tables: The study, merged into the file that its key `from` names.
-        written: The study before that merge.
+        unmerged: The study before that merge.
     """
     misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS)
     if misplaced:
         key = misplaced[0]
-        if key not in written:
-            message = f"`from` must name a study file; {_FILE_HINT.format(written['from'])}"
+        if key not in unmerged:
+            message = f"`from` must name a study file; {_FILE_HINT.format(unmerged['from'])}"
             raise ConfigError(message, key="from", code="conflict")
         fix = "use 'seeds'" if key == "seed" else "in a study, put it in [experiment]"
         raise ConfigError(f"unknown key {key!r}; {fix}", key=key, code="unknown-name")
@@ -379,7 +388,7 @@ def _refuse_misplaced_experiment(tables: Tables, written: Tables) -> None:
 
 def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
     """The axes of a study, including the labels that `[search]` adds to the "attack" axis."""
-    axes = {axis: _read_labels(axis, labels) for axis, labels in _table(tables, "axis").items()}
+    axes = {axis: _read_labels(axis, labels) for axis, labels in _subtable(tables, "axis").items()}
     if "search" in tables:
         attacks = dict(axes.get("attack", {}))
         for label, kind in _PLACEHOLDER_ATTACKS.items():
@@ -424,7 +433,7 @@ def _table_options(table: Tables, directory: Path) -> TableOptions:
         return read_fields(TableOptions, table)
 
 
-def _table(tables: Tables, name: str) -> dict[str, Any]:
+def _subtable(tables: Tables, name: str) -> dict[str, Any]:
     table: dict[str, Any] = tables.get(name, {})
     require(isinstance(table, dict), name, table, "must be a table", code="wrong-type")
     return table
@@ -442,8 +451,8 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
     if isinstance(family, str):
         families = [name for name in REGISTRIES if name != "preaggregators"]
         require_known(f"[axis.{axis}] every", family, families)
-        key = family.removesuffix("s")
-        expanded = {kind: {key: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
+        table_name = family.removesuffix("s")  # "attacks" are configured in [attack]
+        expanded = {kind: {table_name: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
         labels = {label: change for label, change in labels.items() if label != "every"}
 
     for label, change in labels.items():
@@ -480,8 +489,8 @@ def _with_overrides(tables: Tables, changes: Tables) -> dict[str, Any]:
         if key == "preset" and isinstance(old, str):
             old = {"kind": old}
 
-        merges = isinstance(change, Mapping) and not replaces_table(key, change)
-        if merges and isinstance(old, Mapping):
+        is_mergeable = isinstance(change, Mapping) and not replaces_table(key, change)
+        if is_mergeable and isinstance(old, Mapping):
             result[key] = _with_overrides(old, change)
         else:
             result[key] = change

@@ -130,12 +130,12 @@ class Report:
             description = tables.measured(cells, with_error=kind == "points")
             figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells))
 
-        seeds = len(results.study.seeds)
-        over_seeds = f": mean over {seeds} seeds" if seeds > 1 else ", for a single seed"
+        seed_count = len(results.study.seeds)
+        over_seeds = f": mean over {seed_count} seeds" if seed_count > 1 else ", for a single seed"
         for index, metric in enumerate(self._curve_metrics()):
             name = "curves" if index == 0 else f"curves-{metric}"
             caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
-            if seeds > 1:
+            if seed_count > 1:
                 caption += " Bands: minimum to maximum."
             draw_curves = partial(plots.draw_curves, results, metric, self._panel_axis)
             figures[name] = _PlannedFigure(caption, draw_curves)
@@ -151,18 +151,20 @@ class Report:
         return figures
 
     def to_json(self, curves: bool = True) -> dict[str, Any]:
-        """Return the contents of results.json. If not `curves`, keep only the last evaluations."""
+        """Return the contents of results.json; `curves=False` keeps only the last evaluations."""
         study = self.results.study
         choices = {} if self._choices is None else self._choices.methods
         chosen = {", ".join(variant): label for variant, (label, _) in study.chosen.items()}
-        at_end = [", ".join(method) for method, choice in choices.items() if choice.is_at_end]
+        methods_at_grid_end = [
+            ", ".join(method) for method, choice in choices.items() if choice.is_at_end
+        ]
         return {
             "name": study.name,
             "title": study.title,
             "seeds": list(study.seeds),
             "experiment": dict(study.experiment),
             "chosen": chosen,
-            "chosen_at_end": at_end,
+            "chosen_at_end": methods_at_grid_end,
             "claims": [claim.to_json() for claim in self.claims],
             "runs": [
                 {"labels": labels, "seed": seed, **to_json(run, curves)}
@@ -193,13 +195,13 @@ class Report:
     def print(self, out: Path) -> None:
         """Print the tables, failures and claims, and name the output directory."""
         console = Console(highlight=False, markup=False)
-        shown = [
+        captioned_tables = [
             (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
             for cells in self._tables
             if cells.options.form != "heat map"
         ]
-        shown += self._extra_tables(emphasize=str)
-        for table, caption in shown:
+        captioned_tables += self._extra_tables(emphasize=str)
+        for table, caption in captioned_tables:
             table.print(console)
             console.print(f"\n{caption}\n", style="dim")
 
@@ -285,18 +287,18 @@ class Report:
         study = self.results.study
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
-        panels = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
-        if len(self.results.runs) > plots.MAX_CURVES * panels:
+        panel_count = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
+        if len(self.results.runs) > plots.MAX_CURVES * panel_count:
             return ()
 
-        known = self.results.metrics
-        if known:
+        available_metrics = self.results.metrics
+        if available_metrics:
             for metric in study.curves:
-                require_known("curves", metric, known)
+                require_known("curves", metric, available_metrics)
 
-        in_tables = [value for cells in self._tables for value in cells.values]
-        wanted = dict.fromkeys(study.curves or in_tables)
-        metrics = [metric for metric in wanted if metric in known]
+        table_values = [value for cells in self._tables for value in cells.values]
+        wanted = dict.fromkeys(study.curves or table_values)
+        metrics = [metric for metric in wanted if metric in available_metrics]
         return metrics or [self.results.default_metric]
 
 
@@ -323,19 +325,19 @@ def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
     Accuracy alone does not reveal a backdoor. If the runs measured an attack success rate and no
     table shows it, each table of the default metric is followed by one of that rate.
     """
-    has_rate = [_ATTACK_SUCCESS_RATE in run.metrics for run in results.finished]
+    has_rate_by_run = [_ATTACK_SUCCESS_RATE in run.metrics for run in results.finished]
     is_already_shown = any(
         _ATTACK_SUCCESS_RATE in str(table.value) for table in results.study.tables
     )
-    needs_companion = any(has_rate) and not is_already_shown
+    needs_rate_table = any(has_rate_by_run) and not is_already_shown
 
     for table in results.study.tables:
         yield table
 
         is_default = table.value is None and table.target is None
         # The worst or mean rate is undefined unless all variants have one.
-        is_defined = all(has_rate) or not (table.worst or table.mean)
-        if needs_companion and is_default and is_defined:
+        is_defined = all(has_rate_by_run) or not (table.worst or table.mean)
+        if needs_rate_table and is_default and is_defined:
             title = "Attack success rate (lower is better)"
             yield replace(table, value=_ATTACK_SUCCESS_RATE, title=title, best=None)
 
@@ -362,7 +364,7 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
 
         experiment, data = study.run_of(variant, seed)
         job = RunJob(
-            key="",
+            key="",  # the job only loads data, so it needs no cache key
             name=title,
             tables=experiment,
             directory=study.directory,

@@ -62,22 +62,24 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
     name = problem.model
     directory = problem.files()["model"]
     check_model_files(name, directory)
-    with _loading("model", name, auto_class):
-        head = {} if classes is None else {"num_labels": classes}
-        config = transformers.AutoConfig.from_pretrained(directory, **head, **_LOCAL_FILES_ONLY)
-        module, report = getattr(transformers, auto_class).from_pretrained(
+    with _reporting_load_errors("model", name, auto_class):
+        head_options = {} if classes is None else {"num_labels": classes}
+        config = transformers.AutoConfig.from_pretrained(
+            directory, **head_options, **_LOCAL_FILES_ONLY
+        )
+        module, loading_info = getattr(transformers, auto_class).from_pretrained(
             directory,
             config=config,
-            dtype=_dtype(problem, config, directory),
+            dtype=_choose_dtype(problem, config, directory),
             use_safetensors=True,
             ignore_mismatched_sizes=True,
             output_loading_info=True,
             **_LOCAL_FILES_ONLY,
         )
 
-    uninitialized = set(report["missing_keys"])
-    uninitialized.update(key for key, *_shapes in report["mismatched_keys"])
-    if classes:
+    uninitialized = set(loading_info["missing_keys"])
+    uninitialized.update(key for key, *_shapes in loading_info["mismatched_keys"])
+    if classes:  # a classifier's head may be new
         uninitialized -= set(head_parameters(module))
     if uninitialized:
         reason = f"lacks weights that {auto_class} requires: {join_names(sorted(uninitialized))}"
@@ -85,24 +87,24 @@ def _load_from_files(problem: Pretrained, auto_class: str, classes: int | None) 
     return module
 
 
-def _dtype(problem: Pretrained, config: Any, directory: Path) -> Any:
+def _choose_dtype(problem: Pretrained, config: Any, directory: Path) -> Any:
     """The dtype in which to load a model's files."""
     if problem.dtype:
         return getattr(torch, problem.dtype)
 
     # Prefer float32: most CPUs are many times slower in bfloat16, and small gradients become 0 in
     # float16. The exception depends on the file size, not on the host, so that all hosts agree.
-    size = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
-    if config.dtype == torch.bfloat16 and size >= _LARGE_MODEL_BYTES:
+    file_bytes = sum(path.stat().st_size for path in directory.glob("model*.safetensors"))
+    if config.dtype == torch.bfloat16 and file_bytes >= _LARGE_MODEL_BYTES:
         return torch.bfloat16
     return torch.float32
 
 
 def _checkpoint_in_any_mode(module: Any) -> None:
-    """Keep gradient checkpointing on in evaluation mode.
+    """Keep activation checkpointing on in evaluation mode.
 
-    transformers checkpoints only in training mode, but without `dropout` the module is trained in
-    evaluation mode.
+    transformers checkpoints only in training mode, but with [problem] dropout = false, the module
+    is trained in evaluation mode.
     """
     for layer in module.modules():
         base_names = [base.__name__ for base in type(layer).__mro__]
@@ -132,7 +134,7 @@ def _tokenizer(directory: Path, _digest: str | None) -> Any:
     """Load a tokenizer. The unused digest invalidates the cache if the files change."""
     from transformers import AutoTokenizer
 
-    with _loading("tokenizer", str(directory), "AutoTokenizer"):
+    with _reporting_load_errors("tokenizer", str(directory), "AutoTokenizer"):
         return AutoTokenizer.from_pretrained(directory, **_LOCAL_FILES_ONLY)
 
 
@@ -172,7 +174,7 @@ def with_lora(module: Any, lora: Lora | None, task: str | None = None) -> Any:
     _check_lora_targets(module, targets)
     alpha = lora.alpha or 2 * lora.rank
     config = peft.LoraConfig(r=lora.rank, lora_alpha=alpha, target_modules=targets, task_type=task)
-    with _loading("lora", write_fields(lora), "peft"), warnings.catch_warnings():
+    with _reporting_load_errors("lora", write_fields(lora), "peft"), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it automatically
         try:
             module = peft.get_peft_model(module, config)
@@ -195,8 +197,8 @@ def _lora_targets(module: Any, lora: Lora) -> list[str]:
     adaptable = _adaptable_layers(module)
     config = getattr(module, "config", None)
     architecture = getattr(config, "model_type", None)
-    chosen = lora.targets or DEFAULTS.get(architecture, "all")
-    targets = adaptable if chosen == "all" else list(chosen)
+    requested = lora.targets or DEFAULTS.get(architecture, "all")
+    targets = adaptable if requested == "all" else list(requested)
 
     # peft ignores a name that matches nothing, as long as another one matches.
     layer_names = [f".{name}" for name, _ in module.named_modules()]
@@ -223,8 +225,8 @@ def _check_lora_targets(module: Any, targets: list[str]) -> None:
 
     # Merging an adapter into a tied weight would also change the layer that shares it.
     parameters = dict(module.named_parameters(remove_duplicate=False))
-    uses = Counter(id(parameter) for parameter in parameters.values())
-    shared = [name for name, parameter in parameters.items() if uses[id(parameter)] > 1]
+    use_counts = Counter(id(parameter) for parameter in parameters.values())
+    shared = [name for name, parameter in parameters.items() if use_counts[id(parameter)] > 1]
     tied = [name for name in shared if is_adapted(name)]
     requirement = "must not include tied weights"
     hint = f"{join_names(tied)} is tied to another layer"
@@ -254,7 +256,7 @@ def save_full_model(module: Any, directory: Path) -> None:
     """Write a model with all its weights, for `from_pretrained`."""
     # A quantized model keeps its adapter separate, because merging would round the adapter away.
     is_quantized = getattr(module, "is_quantized", False)
-    with _quiet():
+    with _silence_transformers():
         if not is_quantized:
             module = without_adapters(module)
         module.save_pretrained(directory)
@@ -285,13 +287,16 @@ def _is_grouped(layer: Any) -> bool:
 
 
 @contextmanager
-def _loading(key: str, value: object, loader: str) -> Iterator[None]:
-    with blaming(key, value, f"cannot be loaded by {loader}", "unreadable"), _quiet():
+def _reporting_load_errors(key: str, value: object, loader: str) -> Iterator[None]:
+    with (
+        blaming(key, value, f"cannot be loaded by {loader}", "unreadable"),
+        _silence_transformers(),
+    ):
         yield
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_transformers() -> Iterator[None]:
     """Hide transformers' progress bars and its weight report, which `load_module` checks itself."""
     from transformers.utils import logging
 
