@@ -8,6 +8,7 @@ from cluster import PATIENCE_S, devices, read_rounds, wait_until
 from loopback import loopback_server
 from parity import compare_engines, replay, run_simulated
 
+from comlad.audit._settings import Draw
 from comlad.config import with_assignments
 from comlad.experiment import PreparedRun, prepare, read_experiment
 
@@ -103,14 +104,24 @@ def test_a_killed_device_continues_from_its_state_directory(
 @pytest.mark.parametrize("audits", [False, True])
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_a_device_that_lost_its_state_keeps_training(
-    optimizer: dict[str, Any], audits: bool, tmp_path: Path
+    optimizer: dict[str, Any], audits: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     endless = without_attack(optimizer, audits)
+    # A device that loses a state that an audit is waiting for would stay suspended.
+    not_audited: set[int] = set()
+    draw = Draw.devices
+    monkeypatch.setattr(
+        Draw, "devices", lambda *arguments: [i for i in draw(*arguments) if i not in not_audited]
+    )
 
     with loopback_server(endless, tmp_path) as server, server.devices([0, 1, 2, 4]):
         for restarts in (1, 2):  # a client in this process keeps its state only in memory
             with server.devices([3]):
+                server.wait_for_rounds(2)  # the first may contain the previous client's reply
+                not_audited.clear()
                 server.wait_for_rounds(10)
+                not_audited.add(3)
+                server.wait_for_rounds(3)
             wait_until(lambda: server.count("gone") == restarts, "its exit")  # noqa: B023
         summary = server.stop()
 

@@ -52,7 +52,7 @@ def _uncapped_counts() -> _Patch:
 
 
 def _unnoticed_skips() -> _Patch:
-    return patch("comlad.runs._reader._max_skipped", lambda _: 1.0)
+    return patch("comlad.runs._reader._max_skipped_fraction", lambda _: 1.0)
 
 
 @contextmanager
