@@ -14,7 +14,9 @@ from safetensors.numpy import load_file
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
 TWO_DEVICES = "devices.count=2"  # importing the libraries takes most of the time
-PROGRESS = re.compile(r'preset "fedavg" sets|comlad: still waiting|\d+ s, |\d+ min')
+PROGRESS = re.compile(
+    r'preset "fedavg" sets|comlad: (still waiting|sending the dataset)|\d+ s, |\d+ min'
+)
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -128,7 +128,10 @@ def wait_for_exit(pid: int) -> None:
 def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str) -> None:
     done = run(experiment(), engine)
 
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
+    # On a loaded machine, a slow start is reported.
+    slow_start = ("comlad: still waiting for", "comlad: sending the dataset")
+    assert [line for line in done.stderr.splitlines() if not line.startswith(slow_start)] == []
     saved = load_file(f"{engine}/model.safetensors")
     assert_close(saved, fedavg_by_hand(3, 4))
     assert saved["steps"].dtype == np.int64

@@ -36,7 +36,7 @@ def test_waits_while_the_state_makes_progress(
     session = MagicMock(hooks=[hook])
     session.method.width = 10**6
     session.method.dtype = "float64"
-    session.method.state = SimpleNamespace(vectors=1, has_optimizer=False)
+    session.method.state = SimpleNamespace(vector_count=1, has_optimizer=False)
     session.coordinator.devices = SimpleNamespace(deadline_s=deadline_s, min_bytes_per_s=1000)
 
     changed = asyncio.Event()
