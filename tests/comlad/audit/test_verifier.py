@@ -54,10 +54,10 @@ def with_vector(case: Case, vector: Any) -> Case:
 
 @pytest.mark.long
 @on_x86
-@pytest.mark.timeout(600)  # the long one takes two minutes of two idle cores
+@pytest.mark.timeout(600)  # make audit-trials runs 130 rounds
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
-    [(3, 23, 200), pytest.param(90, 1, 10**5, marks=pytest.mark.long)],
+    [(3, 23, 200), pytest.param(30, 1, 30_000, marks=pytest.mark.long)],
 )
 def test_accuses_no_host_with_other_arithmetic(rounds: int, every: int, replies: int) -> None:
     python = os.environ.get("OLDEST_PYTHON", sys.executable)  # as make long-test sets it
