@@ -16,8 +16,10 @@ class StartPolicy:
     - once all devices that were present at the checkpoint have been connected for 10 s;
     - once all but max(f, 1) of these devices have been connected for 60 s.
 
-    [devices] deadline_s replaces these durations. Each rule has its own timer, so that attackers
-    cannot postpone a start by connecting and leaving.
+    [devices] deadline_s replaces these durations. The last two rules always wait at least 10 s,
+    because a device that has lost its server pauses for seconds between attempts to reconnect.
+
+    Each rule has its own timer, so attackers cannot postpone a start by connecting and leaving.
 
     Args:
         was_absent: The devices that were absent at the checkpoint; None for a first start.
@@ -37,22 +39,21 @@ class StartPolicy:
         if absent_count == 0:
             return now
 
-        default_waits_s = {}
+        waits_s = {}
         if settings.quorum is not None and len(connected) >= settings.quorum:
-            default_waits_s["quorum"] = SHORTEST_DEADLINE_S
+            waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
         if self._was_absent is not None and settings.quorum is None:
             absent_before = self._was_absent - excluded
             still_absent_count = sum(device not in connected for device in absent_before)
             newly_absent_count = absent_count - still_absent_count
             if newly_absent_count == 0:
-                default_waits_s["all are back"] = SHORTEST_DEADLINE_S
+                waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
             if newly_absent_count <= max(settings.tolerated, 1):
-                default_waits_s["most are back"] = SILENCE_S
+                waits_s["most are back"] = self._resume_wait_s(default=SILENCE_S)
 
         # A rule keeps its timer for as long as it holds.
         start_times = {}
-        for rule, default_wait_s in default_waits_s.items():
-            wait_s = settings.deadline_s or default_wait_s
+        for rule, wait_s in waits_s.items():
             start_times[rule] = self._start_times.get(rule, now + wait_s)
         self._start_times = start_times
         return min(start_times.values(), default=math.inf)
@@ -68,3 +69,7 @@ class StartPolicy:
         if self._was_absent is None:
             return "a first start waits for all devices, unless [devices] quorum is set"
         return "to resume with fewer devices, set [devices] quorum"
+
+    def _resume_wait_s(self, default: float) -> float:
+        wait_s = self._settings.deadline_s or default
+        return max(wait_s, SHORTEST_DEADLINE_S)
