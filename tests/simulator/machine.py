@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from threadpoolctl import threadpool_info, threadpool_limits
 
+from comlad.rounds import describe_build
 from comlad_server._dispatch import Dispatcher
 from comlad_server._stream import Stream
 from comlad_server.result_files import versions
@@ -148,9 +149,11 @@ def virtual_machine(seed: int) -> Iterator[VirtualLoop]:
         "secrets.token_bytes": entropy.randbytes,
         "os.fsync": lambda _: None,
     }
-    # The product imports these by name. All but the clock are replaced only because they are slow.
+    # The product imports these by name. The last three are replaced only because they are slow.
     imported: dict[Any, Any] = {
         time.monotonic: loop.time,
+        # The real description depends on the loaded libraries, and its length affects the timing.
+        describe_build: lambda: "simulated build",
         threadpool_limits: lambda _: None,
         threadpool_info: _cached_threadpool_info,
         versions: _cached_versions,
