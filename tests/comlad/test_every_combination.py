@@ -44,7 +44,8 @@ def test_stays_finite_against_every_attack(digits: PreparedRun, rule: str, share
     for compressor, attack in cases[first::6]:
         variant = VARIANTS[compressor, rule, attack]
         experiment = read_experiment(variant.tables)
-        if (rule, attack) == ("bulyan", "crash"):  # the nine honest replies are too few for f = 2
+        if rule == "bulyan" and attack in ("crash", "selective-omission"):
+            # The nine honest replies are too few for f = 2.
             experiment = replace(experiment, devices=replace(experiment.devices, missing="fault"))
         experiment = replace(experiment, evaluation=digits.experiment.evaluation)  # with defaults
 

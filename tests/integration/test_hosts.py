@@ -36,7 +36,8 @@ UPLINK = "2mbit"
 EXPERIMENT: dict[str, Any] = {
     "name": "hosts",
     "rounds": 10**6,  # the last server gets --set rounds
-    "devices": {"count": 3, "byzantine": [2], "deadline_s": SAFE_DEADLINE_S},
+    # With three devices and f = 1, rounds go on without a device only if its absence lowers f.
+    "devices": {"count": 3, "byzantine": [2], "deadline_s": SAFE_DEADLINE_S, "missing": "fault"},
     "problem": {"kind": "quadratic", "dimension": 2000},
     "compressor": {"kind": "identity"},
     "aggregator": {"kind": "centered-clipping"},

@@ -10,7 +10,8 @@ from comlad.attacks import ATTACKS
 
 pytestmark = pytest.mark.long
 
-SETTING = {
+SILENT_ATTACKS = ("crash", "selective-omission")
+SETTING: dict[str, Any] = {
     "rounds": 100,
     "devices": {"count": 10, "byzantine": [0, 1, 2, 3]},
     "problem": {"kind": "softmax-regression", "data": "digits"},
@@ -39,6 +40,9 @@ ADAPTIVE: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("attack", [*ADAPTIVE, *ATTACKS.builtin])
 def test_keeps_the_accuracy_for_a_fraction_of_the_cost_of_load_3(attack: str) -> None:
     tables = SETTING | {"attack": ADAPTIVE.get(attack, {"kind": attack})}
+    if tables["attack"]["kind"] in SILENT_ATTACKS:
+        # Six replies are too few for f = 4, so by default the run would pause.
+        tables["devices"] = tables["devices"] | {"missing": "fault"}
     seeds = range(2000, 2004) if attack in ADAPTIVE else range(3)
 
     runs = [comlad.run(tables | {"seed": seed}, progress=False).summary for seed in seeds]
