@@ -47,6 +47,7 @@ class _Round:
     number: int
     opened_at: float
     is_calm: bool
+    has_lagging_attacker: bool  # an attacker still owed its reply to an earlier round
     tally: Tally | None = None
     replies: dict[int, bytes] = field(default_factory=dict)  # the accepted values, by device id
     honest_replied_at: float = 0.0  # the time of the last accepted honest reply
@@ -191,7 +192,14 @@ class Oracles:
     def _opened(self, opened: OpenRound, session: Session, *_: Any) -> None:
         number = opened.plan.round
         self._trace.add("server", f"opens round {number}")
-        self._round = _Round(number, now(), is_calm=now() >= self._calm_from)
+        owed = session.coordinator.owed.values()
+        lagging = {device for each in owed if each.round < number for device in each.process}
+        self._round = _Round(
+            number,
+            opened_at=now(),
+            is_calm=now() >= self._calm_from,
+            has_lagging_attacker=not self._attackers.isdisjoint(lagging),
+        )
         self._is_training = True
         self._models[number] = session.state.model.tobytes()
 
@@ -270,12 +278,19 @@ class Oracles:
         """Promise 4: exit status 0 means that the model was trained, and names skipped rounds."""
         rounds = range(max(self.scenario.tables["rounds"], summary["rounds"]))
         skipped = sum(not self._has_stepped.get(round) for round in rounds)
-        if skipped > self._devices.max_skipped * len(rounds):
+        if skipped - self._warm_up_count(rounds) > self._devices.max_skipped * len(rounds):
             self._violate("promise 4", f"exit status 0 after {skipped} of {len(rounds)} skips")
         if skipped and not any("skipped" in each for each in summary.get("warnings", ())):
             self._violate("promise 4", f"no warning mentions the {skipped} skipped rounds")
         if np.load(self._directory / "model.npy").tobytes() != self._last_model:
             self._violate("promise 4", "model.npy is not the model after the last round")
+
+    def _warm_up_count(self, rounds: range) -> int:
+        """The number of rounds before the first step that may have filled the cache."""
+        if not self._devices.per_round or not self._devices.max_staleness:
+            return 0
+        first_step = next((round for round in rounds if self._has_stepped.get(round)), 0)
+        return min(first_step, self._devices.count)
 
     # Progress.
 
@@ -310,6 +325,8 @@ class Oracles:
             return
         seconds = now() - round.opened_at
         limit_s = self._round_limit_s
+        if round.has_lagging_attacker and self._devices.deadline_s is None:
+            limit_s *= 2  # it may use up the limit for the earlier round, and again for this one
         if (factor := self._devices.wait_budget) is not None and not self._is_declined(round):
             others_s = round.opened_at - self._started_at - self._delay_s + 2 * self._honest_s
             limit_s = min(limit_s, 2 * self._honest_s + factor * others_s + _SLACK_S)

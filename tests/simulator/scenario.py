@@ -191,7 +191,8 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         is_impatient = True  # if an attacker declines, the wait ends with the repeats
     is_awaited = not set(group).isdisjoint(devices.get("always_await", ()))
     slow_share = 0.2 if is_awaited or devices["tolerate"] == 0 else 0.03
-    if (is_awaited or not is_impatient) and rng.random() < slow_share:
+    is_fully_awaited = set(group) <= set(devices.get("always_await", ()))
+    if (is_fully_awaited or not is_impatient) and rng.random() < slow_share:
         compute_s = rng.choice([15.0, 90.0])
 
     samples = 0
