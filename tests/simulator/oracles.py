@@ -165,7 +165,7 @@ class Oracles:
     async def watch_progress(self) -> None:
         """Once the faults have ended, require that a round closes every so often."""
         limit_s = 3 * self._round_limit_s + 600  # an audit, a start and an ending take time too
-        while (due := max(self._calm_from, self._progressed_at) + limit_s) > now():
+        while (due := self._progress_expected_from + limit_s) > now():
             await asyncio.sleep(due - now())
         if self._must_progress:
             self._violate("promise 5", f"no round has closed for {limit_s:.0f} s without faults")
@@ -297,6 +297,17 @@ class Oracles:
     @property
     def _must_progress(self) -> bool:
         return self.scenario.must_progress and not self._may_be_suspended and not self._gone
+
+    @property
+    def _progress_expected_from(self) -> float:
+        """The time from which the server has no excuse for a long round."""
+        start = max(self._calm_from, self._progressed_at)
+        round = self._round
+        if round is None or round.is_calm or not self._is_training:
+            return start
+        # A fault may have raised the median reply time, and with it the limit on the delay.
+        slowest_reply_s = max(round.honest_replied_at - round.opened_at, 0)
+        return start + _COMPUTATION_FACTOR * slowest_reply_s
 
     @property
     def _round_limit_s(self) -> float:
