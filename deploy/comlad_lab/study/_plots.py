@@ -136,7 +136,8 @@ def _draw_row(
 
         for axes, unit in ((left, left_unit), (right, "bytes")):
             x, values = _interpolated(finished, metric, unit)
-            low, high = values.min(axis=0), values.max(axis=0)
+            low = values.min(axis=0)
+            high = values.max(axis=0)
             axes.fill_between(x, low, high, color=color, alpha=opacity, linewidth=0)
             axes.plot(x, values.mean(axis=0), color=color, linestyle=dashes)
 
@@ -284,10 +285,12 @@ def draw_heat_map(cells: Cells) -> StyledFigure:
     headings = [fill(column, 16) for column in cells.columns]
     is_dense = len(headings) > 8  # many columns need small cells and vertical labels
     if is_dense:
-        cell_width, cell_height = 0.42, 0.25
+        cell_width = 0.42
+        cell_height = 0.25
     else:
         longest = max(len(line) for heading in headings for line in heading.splitlines())
-        cell_width, cell_height = max(1.0, 0.2 + 0.08 * longest), 0.4
+        cell_width = max(1.0, 0.2 + 0.08 * longest)
+        cell_height = 0.4
     title_height = 0.3
     height = cell_height * len(cells.table) + title_height * (len(panels) - 1)
 
