@@ -2,10 +2,8 @@
 
 import logging
 import os
-import sys
 from collections.abc import Iterable, Mapping
-from contextlib import ExitStack, suppress
-from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
+from contextlib import ExitStack
 from typing import Any, Self
 
 import numpy as np
@@ -15,13 +13,10 @@ from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, named_numbers, total_size, views
 from comlad.wire import check_metrics
-from comlad_device.script._channel import INVITATION, Message, ScriptChannel
+from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
-
-# The time that the device process gets to deliver the last metrics after the script has left.
-_EXIT_S = 30.0
 
 
 def join(
@@ -90,11 +85,12 @@ class Run:
         self._samples: int | None = None
         tensors = ModelTensors(model, keep_local)
 
+        self._site = Site()
         self._cleanup = ExitStack()
         try:
-            self._channel = _connect(self._cleanup)
-            self._send("join", **options)
-            welcome = self._receive().fields
+            self._site.connect(self._cleanup)
+            self._site.send("join", **options)
+            welcome = self._site.receive().fields
             self.device: int = welcome["device"]
             self.device_count: int = welcome["device_count"]
             self.rounds: int = welcome["rounds"]
@@ -113,9 +109,9 @@ class Run:
         for warning in _layout_warnings(tensors, layout):
             logger.warning("comlad: device %d: %s", self.device, warning)
 
-        weights = np.zeros(total_size(layout.parameters), layout.dtype)
-        tensors.read_into(layout.parameters, weights)
-        self._send("ready", weights)
+        weights = self._site.zeros(layout.parameters, layout.dtype)
+        self._site.read_into(tensors, layout.parameters, weights)
+        self._site.send("ready", weights)
 
     def __iter__(self) -> Self:
         return self
@@ -127,19 +123,19 @@ class Run:
         if self._final_metrics is not None:
             raise StopIteration
 
-        message = self._receive()
+        message = self._site.receive()
         weights, buffers = message.vectors
         tensors = self._tensors()
         layout = self._layout
-        tensors.load(layout.parameters, weights)
-        tensors.load(layout.buffers, buffers)
+        self._site.load(tensors, layout.parameters, weights)
+        self._site.load(tensors, layout.buffers, buffers)
         if message.event == "final":
             self._final_metrics = {}
             raise StopIteration
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
-        start = tensors.read_into(layout.parameters, weights)
+        start = self._site.read_into(tensors, layout.parameters, weights)
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
@@ -158,9 +154,9 @@ class Run:
         self._close(error)
 
     def _close(self, error: BaseException | None) -> None:
-        with self._cleanup, suppress(AttributeError, OSError):  # there may be no channel
+        with self._cleanup:
             if self._final_metrics is not None:
-                self._channel.send("reply", metrics=self._final_metrics)
+                self._site.leave("reply", metrics=self._final_metrics)
                 return
 
             if error is None:
@@ -169,29 +165,13 @@ class Run:
             else:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
-            self._channel.send("error", reason=f"the script{where} {reason}")
+            self._site.leave("error", reason=f"the script{where} {reason}")
 
     def _tensors(self) -> ModelTensors:
         """Look up the model's tensors and check them again, since the script may change them."""
         tensors = ModelTensors(self._model, self._keep_local)
         tensors.check(self._layout)
         return tensors
-
-    def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
-        try:
-            self._channel.send(event, *vectors, **fields)
-        except OSError:
-            self._receive()  # raises the reason why the device process has exited
-            raise
-
-    def _receive(self) -> Message:
-        try:
-            message = self._channel.receive()
-        except (EOFError, OSError):
-            raise ComladError("the comlad-device process has exited", code="stopped") from None
-        if message.event == "error":
-            raise ComladError(message.fields["reason"])
-        return message
 
 
 class Round:
@@ -232,16 +212,16 @@ class Round:
         count = self._sample_count(samples) if run._is_weighted else 0
 
         # Positions of local tensors keep the start values, so their change is zero.
-        change = tensors.read_into(layout.parameters, self._start.copy())
+        change = run._site.read_into(tensors, layout.parameters, self._start.copy())
         with np.errstate(over="ignore", invalid="ignore"):
             np.subtract(self._start, change, out=change)
-            buffers = tensors.read_into(layout.buffers, run._buffers.copy())
+            buffers = run._site.read_into(tensors, layout.buffers, run._buffers.copy())
 
-        for name, values in (*views(layout.parameters, change), *views(layout.buffers, buffers)):
-            if not np.isfinite(values).all():
-                self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
-                return
-        if not change.any():
+        name = run._site.decide(lambda: _first_non_finite(layout, change, buffers))
+        if name is not None:
+            self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
+            return
+        if run._site.is_leader and not change.any():
             self._warn("no parameter has changed; train the model that you passed to comlad.join")
         self._reply(change, buffers, samples=count)
 
@@ -255,7 +235,7 @@ class Round:
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
         self._start = np.empty(0)
-        self._run._send("reply", *vectors, metrics=self._metrics, **fields)
+        self._run._site.send("reply", *vectors, metrics=self._metrics, **fields)
 
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
@@ -284,6 +264,14 @@ class Round:
         logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
 
 
+def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | None:
+    """The name of the first tensor that contains NaN or infinity, if any."""
+    for name, values in (*views(layout.parameters, change), *views(layout.buffers, buffers)):
+        if not np.isfinite(values).all():
+            return name
+    return None
+
+
 def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict[str, float]:
     """Add a user's metrics; raises ValueError if the server would reject them."""
     merged = earlier | named_numbers(metrics)
@@ -292,46 +280,6 @@ def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict
         if not np.isfinite(merged[name]):
             logger.warning("comlad: the metric %r is %s, and is not reported", name, merged[name])
     return merged
-
-
-def _connect(cleanup: ExitStack) -> ScriptChannel:
-    """Connect to the process that has started this script, or start a comlad-device."""
-    # A script's own child processes must not inherit the invitation.
-    invitation = os.environ.pop(INVITATION, "")
-    if not invitation:
-        invitation = _start_device(cleanup)
-
-    channel = ScriptChannel.connect(invitation)
-    cleanup.callback(channel.close)
-    # Close the channel in forked workers, which would keep it open after the script is killed.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=channel.close)
-    return channel
-
-
-def _start_device(cleanup: ExitStack) -> str:
-    """Start a comlad-device process, and return its invitation."""
-    command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
-    # The device gets its own session, so that Ctrl-C reaches only the script. It exits when the
-    # channel closes.
-    process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
-    cleanup.callback(_wait_for_exit, process)
-
-    assert process.stdout is not None
-    with process.stdout:
-        invitation = process.stdout.readline().decode().strip()
-    if not invitation:
-        raise ComladError("comlad-device could not be started; see its message above")
-    return invitation
-
-
-def _wait_for_exit(process: Popen[bytes]) -> None:
-    try:
-        with suppress(TimeoutExpired):
-            process.wait(_EXIT_S)
-    finally:
-        process.kill()
-        process.wait()
 
 
 def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:

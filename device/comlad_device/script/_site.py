@@ -1,0 +1,150 @@
+"""The script's end of the channel, for a site that consists of one process.
+
+A site can also consist of several ranks, which all run the same code in `_run.py`. That code
+therefore follows three rules:
+
+- Every message, and every copy between the model and a flat vector, passes through `Site`.
+- All ranks call the methods of `Site` in the same order.
+- Only rank 0, the leader, holds flat vectors. On the other ranks they are empty, so a decision that
+  depends on their values is made with `Site.decide`.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
+from typing import Any, TypeVar
+
+import numpy as np
+
+from comlad.errors import ComladError
+from comlad.tensors import Array, Shapes, total_size
+from comlad_device.script._channel import INVITATION, Message, ScriptChannel
+from comlad_device.script._tensors import ModelTensors
+
+T = TypeVar("T")
+
+# The time that the device process gets to deliver the last metrics after the script has left.
+_EXIT_S = 30.0
+
+
+class Site:
+    """The processes that train one device's model together; here, a single process.
+
+    Attributes:
+        rank: The index of this process in the site.
+        size: The number of processes of the site.
+    """
+
+    rank = 0
+    size = 1
+
+    def __init__(self) -> None:
+        self._channel: ScriptChannel | None = None
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this process holds the channel and the flat vectors."""
+        return self.rank == 0
+
+    def connect(self, cleanup: ExitStack) -> None:
+        """Open the channel to the device; `cleanup` closes it."""
+        self._channel = _connect(cleanup)
+
+    def send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        """Send the leader's message to the device."""
+        assert self._channel is not None
+        try:
+            self._channel.send(event, *vectors, **fields)
+        except OSError:
+            self._read_message()  # raises the reason why the device process has exited
+            raise
+
+    def receive(self) -> Message:
+        """Wait for the device's next message. Every rank receives its event and its fields."""
+        return self._read_message()
+
+    def leave(self, event: str, **fields: Any) -> None:
+        """Send the last message, if the device is still there."""
+        if self._channel is not None:
+            with suppress(OSError):
+                self._channel.send(event, **fields)
+
+    def zeros(self, shapes: Shapes, dtype: str) -> Array:
+        """A new flat vector for these tensors."""
+        return np.zeros(total_size(shapes) if self.is_leader else 0, dtype)
+
+    def load(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> None:
+        """Set the shared tensors on every rank from the leader's flat vector."""
+        tensors.load(shapes, vector)
+
+    def read_into(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
+        """Copy the shared tensors into the leader's flat vector, and return that vector."""
+        return tensors.read_into(shapes, vector)
+
+    def decide(self, function: Callable[[], T]) -> T:
+        """Call a function on the leader only, and return its small result on every rank."""
+        return function()
+
+    def exchange(self, value: T) -> list[T]:
+        """Return the small values of all ranks, in rank order, on every rank."""
+        return [value]
+
+    def gather(self, blob: bytes) -> list[bytes]:
+        """Return the blobs of all ranks on the leader, and an empty list on the other ranks."""
+        return [blob]
+
+    def scatter(self, blobs: Sequence[bytes]) -> bytes:
+        """Return this rank's entry of the leader's `blobs`, which has one for each rank."""
+        return blobs[0]
+
+    def _read_message(self) -> Message:
+        assert self._channel is not None
+        try:
+            message = self._channel.receive()
+        except (EOFError, OSError):
+            raise ComladError("the comlad-device process has exited", code="stopped") from None
+        if message.event == "error":
+            raise ComladError(message.fields["reason"])
+        return message
+
+
+def _connect(cleanup: ExitStack) -> ScriptChannel:
+    """Connect to the process that has started this script, or start a comlad-device."""
+    # A script's own child processes must not inherit the invitation.
+    invitation = os.environ.pop(INVITATION, "")
+    if not invitation:
+        invitation = _start_device(cleanup)
+
+    channel = ScriptChannel.connect(invitation)
+    cleanup.callback(channel.close)
+    # Close the channel in forked workers, which would keep it open after the script is killed.
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=channel.close)
+    return channel
+
+
+def _start_device(cleanup: ExitStack) -> str:
+    """Start a comlad-device process, and return its invitation."""
+    command = [sys.executable, "-P", "-m", "comlad_device", "--for-parent"]
+    # The device gets its own session, so that Ctrl-C reaches only the script. It exits when the
+    # channel closes.
+    process = Popen(command, stdin=DEVNULL, stdout=PIPE, start_new_session=True)
+    cleanup.callback(_wait_for_exit, process)
+
+    assert process.stdout is not None
+    with process.stdout:
+        invitation = process.stdout.readline().decode().strip()
+    if not invitation:
+        raise ComladError("comlad-device could not be started; see its message above")
+    return invitation
+
+
+def _wait_for_exit(process: Popen[bytes]) -> None:
+    try:
+        with suppress(TimeoutExpired):
+            process.wait(_EXIT_S)
+    finally:
+        process.kill()
+        process.wait()
