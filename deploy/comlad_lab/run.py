@@ -273,7 +273,9 @@ def run_inprocess(
             snapshot = session.snapshot() if omits_devices else simulation.snapshot()
             try:
                 results.sync()
-                checkpoints.save(Checkpoint(snapshot, results.rounds_bytes(), totals))
+                checkpoints.save(
+                    Checkpoint(snapshot, results.rounds_bytes(), totals, run=results.run)
+                )
             except OSError as error:
                 logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
@@ -298,6 +300,7 @@ def run_inprocess(
         finally:
             save_checkpoint(at_the_end=True)
             summary = session.summary("inprocess", time.perf_counter() - started, versions())
+            summary |= results.run.to_table()
             results.finish_run(prepared, session, summary)
 
     if session.failure is not None:

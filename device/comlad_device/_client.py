@@ -131,7 +131,7 @@ class Client:
     script: ScriptProcess | None = None
 
     # The remaining fields survive a reconnection to the same run.
-    _last_welcome: Welcome | None = None  # identifies the run; see `_run_identity`
+    _last_welcome: Welcome | None = None  # only its `training_settings`
     _process_key: bytes = field(default_factory=partial(os.urandom, PROCESS_KEY_BYTES))
     _joined: _Joined | None = None
     _assignment: Assignment | None = None  # a round whose computation has not begun
@@ -322,7 +322,6 @@ class Client:
         """Read the Welcome, fetch the dataset, and send Ready."""
         await self._pending.discard()
         welcome = self._accept_welcome(sent)
-        run = _run_identity(welcome)
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.import_optimizer()
         threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS
@@ -350,13 +349,13 @@ class Client:
         if columns_without_scales(welcome.problem):
             # The server answers the `Ready` message with the scales of these columns.
             welcome = with_scaled_problem(welcome, await stream.read(), self.code)
-            self._last_welcome = replace(run, problem=welcome.problem)
+            self._last_welcome = welcome.training_settings()
             own_data.encode(welcome)
             arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
 
         if not self._has_loaded_states:
-            self._load_states(self._last_welcome or run)
+            self._load_states(welcome)
         if self.reports:
             group = _with_evaluator(group, welcome, own_data)
 
@@ -386,9 +385,12 @@ class Client:
             reports=self.reports,
         )
 
-        run = _run_identity(welcome)
-        if run != self._last_welcome:
-            self._begin_run(run)
+        earlier = self._last_welcome
+        self._last_welcome = welcome.training_settings()
+        if earlier is None or earlier.run_id != welcome.run_id:
+            self._begin_run(welcome)
+        if earlier != self._last_welcome:  # a hostile server can change anything under the same id
+            self._forget_derived_values()
         self.devices = welcome.devices
         return welcome
 
@@ -433,22 +435,24 @@ class Client:
 
     def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
-        self._last_welcome = run
         self._history = StateHistory()
-        self._own_data = None
-        self._arithmetic = None
-        self._model = None
-        self._protected_group = None
         self._close_files()
 
         self._committed = None
         if run.audited and needs_commitments(run.device_state):
             self._committed = CommittedStates(run.estimator)
 
+    def _forget_derived_values(self) -> None:
+        """Discard everything that was computed from the settings of an earlier Welcome."""
+        self._own_data = None
+        self._arithmetic = None
+        self._model = None
+        self._protected_group = None
+
     def _load_states(self, run: Welcome) -> None:
         """Continue from the states that an earlier process has saved, if any."""
         self._has_loaded_states = True
-        self._files = open_state_files(self.state, self.server, run)
+        self._files = open_state_files(self.state, run)
         if self._files is not None:
             self._history = self._files.load()
 
@@ -520,16 +524,6 @@ class Client:
         metrics = [metrics_by_device.get(device, {}) for device in self.devices]
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
         return Computed(payloads, report, declines=bool(local.declining_devices(group.devices)))
-
-
-def _run_identity(welcome: Welcome) -> Welcome:
-    """Return the Welcome without the settings that may change when its run is resumed.
-
-    Two Welcome messages belong to the same run if these results are equal.
-    """
-    # With [privacy], the number of rounds determines the noise, so it must not change.
-    rounds = welcome.rounds if welcome.privacy else 0
-    return replace(welcome, rounds=rounds, evaluation_every=1)
 
 
 def _with_evaluator(group: DeviceGroup, welcome: Welcome, own_data: OwnData) -> DeviceGroup:

@@ -37,7 +37,7 @@ _MAX_RESERVED_FRACTION = 0.05  # the largest fraction of a run that is reserved 
 class Entry(Validated):
     """One run's line in the ledger."""
 
-    run: str  # a digest of the experiment settings that the devices know
+    run: str  # a digest of the run's id and of the settings that the devices know
     started: str  # the UTC time at which the devices first joined
     noise: PositiveFloat  # the noise multiplier σ
     clip: float  # the clipping norm C

@@ -90,7 +90,8 @@ def protected_group(
     check_delta(privacy.delta, records)
     check_delta(ledger.delta, records, "--delta")
 
-    settings = repr(replace(welcome, evaluation_every=1))
+    # The server chooses the run's id, so a line of the ledger also depends on all settings.
+    settings = repr(welcome.training_settings())
     entry = Entry(
         run=sha256(settings.encode()).hexdigest()[:16],
         started=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",

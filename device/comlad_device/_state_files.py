@@ -36,9 +36,7 @@ _NOT_SAVED_WARNING = (
 )
 
 
-def open_state_files(
-    option: Path | Literal["auto"] | None, server: str, run: Welcome
-) -> "StateFiles | None":
+def open_state_files(option: Path | Literal["auto"] | None, run: Welcome) -> "StateFiles | None":
     """Open the state files of a run; None if the states are not saved.
 
     Args:
@@ -50,9 +48,10 @@ def open_state_files(
     """
     if option is None:
         return None
+    owner = f"{run.run_id} {run.devices}"
     if option != "auto":
         try:
-            return StateFiles(option, repr(run))
+            return StateFiles(option, owner)
         except (OSError, RuntimeError) as error:
             message = f"cannot write to the --state directory {option}: {error}"
             raise ConfigError(message, key="--state", code="unwritable") from error
@@ -62,7 +61,7 @@ def open_state_files(
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
-        return StateFiles(Path(root, "comlad"), server + repr(run))
+        return StateFiles(Path(root, "comlad"), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
         logger.warning(_NOT_SAVED_WARNING, error)
         return None

@@ -170,7 +170,10 @@ class Recorder:
 
         connections.send_checkpoints({*self._checkpoints.rounds(), snapshot.round})
         checkpoint = Checkpoint(
-            snapshot, rounds_bytes=results.rounds_bytes(), totals=connections.totals.to_table()
+            snapshot,
+            rounds_bytes=results.rounds_bytes(),
+            totals=connections.totals.to_table(),
+            run=results.run,
         )
         self._save_task = asyncio.create_task(self._save(checkpoint))
 

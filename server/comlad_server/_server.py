@@ -41,6 +41,7 @@ from comlad_server.dashboard import Dashboard
 from comlad_server.operations import Operations, StatusTracker
 from comlad_server.output_directory import finished_summary
 from comlad_server.result_files import Results
+from comlad_server.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
 
@@ -123,8 +124,8 @@ async def serve(
             connections = _connections_for_finished_run(
                 prepared, options.out, earlier_summary["rounds"], operations.observe
             )
-            service = TrainingService(prepared, connections, peers)
-            service.add_to(server)
+            finished_run = RunInfo.from_table(earlier_summary) or RunInfo.new()
+            TrainingService(prepared, connections, peers, finished_run.id).add_to(server)
             stop.add_done_callback(lambda _: connections.stop(stop.result()))
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                 tracker.restore(RunReader(options.out).read(), earlier_summary.get("unfinished"))

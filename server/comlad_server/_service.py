@@ -49,8 +49,11 @@ _IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is
 class TrainingService:
     """Implements TrainingService from proto/comlad/v1/training.proto."""
 
-    def __init__(self, prepared: PreparedRun, connections: Connections, peers: Peers) -> None:
+    def __init__(
+        self, prepared: PreparedRun, connections: Connections, peers: Peers, run_id: str
+    ) -> None:
         self._prepared = prepared
+        self._run_id = run_id
         self._connections = connections
         self._peers = peers
         peers.on_revoked = connections.exclude_revoked
@@ -214,6 +217,7 @@ class TrainingService:
                 dataset=digest,
                 token=stream.token,
                 resume=resume,
+                run_id=self._run_id,
                 shared=self._welcome,
             )
         )

@@ -52,7 +52,7 @@ class TrainingRun:
         for device in session.last_excluded:  # unless an audit banned it, it was revoked
             connections.exclude_revoked(device, "its certificate was revoked")
 
-        self.service = TrainingService(prepared, connections, peers)
+        self.service = TrainingService(prepared, connections, peers, results.run.id)
         self._worker = HookWorker(session, connections)
         self._recorder = Recorder(session, results, checkpoints, connections, self._worker)
         self._waiter = Waiter(connections, self._recorder, self._worker)
@@ -273,6 +273,7 @@ class TrainingRun:
         unfinished = totals.unfinished.bytes_to_json()
         summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
         summary["transport"] = transport
+        summary |= self._results.run.to_table()
         summary |= totals.summary()
         summary |= connections.final.summary()
         for hook in connections.hooks:

@@ -35,6 +35,7 @@ from comlad_server.checkpoint_files import (
     remove_checkpoint,
     write_checkpoint,
 )
+from comlad_server.run_file import RunInfo
 
 _KEPT_CHECKPOINTS = 2
 
@@ -48,6 +49,7 @@ class Checkpoint:
     # The server's totals (see `ServerTotals.to_table`). An in-process run stores only "seconds".
     totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None  # the file that it was read from
+    run: RunInfo | None = None
 
 
 class ServerTotals:
@@ -185,6 +187,8 @@ class Checkpoints:
             "summary": snapshot.summary,
             "totals": checkpoint.totals,
         }
+        if checkpoint.run is not None:
+            header |= checkpoint.run.to_table()
 
         if not self._directory.exists():
             self._directory.mkdir()
@@ -291,7 +295,11 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
         raise ConfigError(problem, key="rounds", code="mismatch")
 
     checkpoint = Checkpoint(
-        snapshot, rounds_bytes=header["rounds_bytes"], totals=header["totals"], path=path
+        snapshot,
+        rounds_bytes=header["rounds_bytes"],
+        totals=header["totals"],
+        path=path,
+        run=RunInfo.from_table(header),
     )
     return checkpoint, header["data_crc32"]
 

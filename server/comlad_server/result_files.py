@@ -40,6 +40,7 @@ from comlad_server.output_directory import (
     check_no_results,
     summary_in,
 )
+from comlad_server.run_file import RunInfo, read_run_file, write_run_file
 
 logger = logging.getLogger(__name__)
 _EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
@@ -110,6 +111,8 @@ class Results(AbstractContextManager["Results"]):
 
             _remove_final_files(directory)
             write_experiment_file(directory, experiment)
+            self.run = self._identify_run(experiment, may_continue=resume and not overwrite)
+            write_run_file(directory, self.run, experiment)
             self._open_files = on_error.pop_all()
 
     def __exit__(self, *_: object) -> None:
@@ -190,6 +193,15 @@ class Results(AbstractContextManager["Results"]):
                 description=describe_model(prepared, best.model),
             )
         self._best_rounds = best.rounds
+
+    def _identify_run(self, experiment: Experiment, *, may_continue: bool) -> RunInfo:
+        """Return the run of the checkpoint, the run that crashed without one, or a new run."""
+        earlier = None
+        if self.resumed is not None:
+            earlier = self.resumed.run
+        elif may_continue:
+            earlier = read_run_file(self.directory, experiment)
+        return earlier or RunInfo.new()
 
     def _restore_totals(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""

@@ -44,6 +44,7 @@ from comlad.wire._control import (
 )
 from comlad.wire._pieces import starts_with_event
 from comlad.wire._round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
+from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
 from comlad.wire._uplink import (
     Inbox,
     ends_reply,
@@ -66,7 +67,9 @@ __all__ = [
     "DECLINED",
     "MAX_JOIN_BYTES",
     "PROCESS_KEY_BYTES",
+    "RUN_ID_BYTES",
     "STATE_CHUNK_BYTES",
+    "UNRECORDED_RUN_ID",
     "WORKING",
     "Broadcast",
     "DatasetDigest",
@@ -98,6 +101,7 @@ __all__ = [
     "ends_reply",
     "estimator_state_bound",
     "is_empty_reply",
+    "is_run_id",
     "parse_join",
     "parse_ready",
     "parse_report",

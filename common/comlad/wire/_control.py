@@ -16,7 +16,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, parse, require_size, too_large
 
 # See Join.protocol in training.proto.
-PROTOCOL = 3
+PROTOCOL = 4
 # The size limit of a Join or Ready message. It is enough for half a million device ids.
 MAX_JOIN_BYTES = 2**21
 PROCESS_KEY_BYTES = 16

@@ -48,6 +48,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response
 from comlad.wire._pieces import require_size
+from comlad.wire._run_id import UNRECORDED_RUN_ID, check_run_id
 
 T = TypeVar("T")
 
@@ -80,6 +81,8 @@ class Welcome:
     downlink_bits: int | None = None
     initial_key: bytes = b""
     privacy: Privacy | None = None
+    run_id: str = UNRECORDED_RUN_ID
+    run_name: str = ""
     token: bytes = field(default=b"", compare=False, repr=False)
 
     def group(
@@ -120,6 +123,12 @@ class Welcome:
         if self.privacy is not None:
             method = with_noise(method, self.privacy.simulated(self.rounds))
         return device_group(method, keys, attack=attack, options=options, secrets=secrets)
+
+    def training_settings(self) -> "Welcome":
+        """Return the Welcome without the settings that do not affect how a device computes."""
+        # With [privacy], the number of rounds determines the noise.
+        rounds = self.rounds if self.privacy else 0
+        return replace(self, rounds=rounds, evaluation_every=1, run_name="")
 
     @property
     def device_state(self) -> StateLayout:
@@ -197,6 +206,7 @@ def encode_welcome(
     token: bytes = b"",
     resume: pb.Resume | None = None,
     *,
+    run_id: str = UNRECORDED_RUN_ID,
     shared: pb.Welcome | None = None,
 ) -> bytes:
     """Serialize the Welcome for these devices.
@@ -210,6 +220,7 @@ def encode_welcome(
         device_keys=[device_key(prepared.experiment.seed, device) for device in devices],
         token=token,
         resume=resume,
+        run_id=run_id,
     )
     welcome.MergeFrom(shared_welcome(prepared) if shared is None else shared)
     return pb.TrainResponse(welcome=welcome).SerializeToString()
@@ -232,6 +243,7 @@ def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
         evaluation_every=experiment.evaluation.every or 1,
         protocol=PROTOCOL,
         audited=experiment.audit is not None,
+        run_name=experiment.name,
     )
 
     privacy = experiment.privacy
@@ -266,6 +278,7 @@ def decode_welcome(
     check_protocol(device=PROTOCOL, server=message.protocol)
     _check_known_fields(message)
     _check_devices(message, joined)
+    check_run_id(message.run_id)
     require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
 
     with _from_server("downlink"):
@@ -293,6 +306,8 @@ def decode_welcome(
         token=message.token,
         audited=message.audited,
         privacy=_decode_privacy(message) if message.HasField("privacy") else None,
+        run_id=message.run_id,
+        run_name=message.run_name,
     )
 
 

@@ -66,6 +66,7 @@ def test_describes_the_experiment() -> None:
         dataset_sha256=sha256,
         devices=(4, 1),
         keys=(device_key(1, 4), device_key(1, 1)),
+        run_name=experiment.name,
     )
 
 

@@ -1,0 +1,67 @@
+"""The identity of a run, which is kept in run.json, in its checkpoints and in its summary.
+
+A run gets a random id when it first starts, and keeps it whenever it is resumed. Nothing that a run
+computes depends on the id.
+"""
+
+import json
+import secrets
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Self
+
+from comlad.experiment import Experiment, fixed_settings
+from comlad.files import replacing
+from comlad.wire import RUN_ID_BYTES, is_run_id
+
+RUN_FILE = "run.json"
+
+
+@dataclass(frozen=True, slots=True)
+class RunInfo:
+    """The facts about a run that its experiment file does not contain.
+
+    Attributes:
+        id: 32 random hexadecimal digits.
+    """
+
+    id: str
+
+    @classmethod
+    def new(cls) -> Self:
+        return cls(secrets.token_hex(RUN_ID_BYTES))
+
+    @classmethod
+    def from_table(cls, table: Mapping[str, Any]) -> Self | None:
+        """Read the result of `to_table`; None if the table has no valid id."""
+        if not is_run_id(table.get("run_id")):
+            return None
+        return cls(table["run_id"])
+
+    def to_table(self) -> dict[str, Any]:
+        """The keys that run.json, summary.json and the header of a checkpoint share."""
+        return {"run_id": self.id}
+
+
+def read_run_file(directory: Path, experiment: Experiment) -> RunInfo | None:
+    """Return the run that was started in a directory, if this experiment may resume it."""
+    with suppress(OSError, ValueError, LookupError, TypeError):  # it is missing or damaged
+        table = json.loads((directory / RUN_FILE).read_bytes())
+        if table["fixed_settings_sha256"] == _settings_digest(experiment):
+            return RunInfo.from_table(table)
+    return None
+
+
+def write_run_file(directory: Path, run: RunInfo, experiment: Experiment) -> None:
+    """Write run.json, so that the run keeps its id even if it crashes before any checkpoint."""
+    table = run.to_table() | {"fixed_settings_sha256": _settings_digest(experiment)}
+    with replacing(directory / RUN_FILE) as file:
+        file.write(json.dumps(table, indent=2).encode() + b"\n")
+
+
+def _settings_digest(experiment: Experiment) -> str:
+    settings = json.dumps(fixed_settings(experiment), sort_keys=True)
+    return sha256(settings.encode()).hexdigest()
