@@ -164,6 +164,14 @@ COMMANDS = (
         _JOBS,
         option("--on", "dask://HOST:PORT", "run on the Dask cluster with this scheduler"),
         option("--shard", "I/N", "run only the I-th of N shards; all shards must share --out"),
+        option(
+            "--listen",
+            "HOST:PORT",
+            "serve the runs one after another to sites that wait at this address with "
+            "comlad-device --keep-running",
+        ),
+        option("--keys", "DIR", "with --listen, the server's certificate directory", type=Path),
+        flag("--insecure", "with --listen, accept remote sites without TLS"),
         flag("--dry-run", "list the runs without running them"),
         partial(add_change_options, note="The axes of the study take precedence"),
         option("--seeds", "K", "number of seeds (default: from the file)", type=int),

@@ -20,6 +20,7 @@ from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
+from comlad_lab.study._sites import WaitingSites
 from comlad_lab.study._tuning import Choices
 
 logger = logging.getLogger(__name__)
@@ -35,6 +36,7 @@ class Changes:
         engine: The engine to use instead of the study's.
         seed: The only seed to run; takes precedence over `seeds`.
         pdf: Whether to write the figures as PDF too.
+        sites: The real federation that computes the runs.
     """
 
     assignments: Sequence[str] = ()
@@ -42,6 +44,7 @@ class Changes:
     engine: Engine | None = None
     seed: int | None = None
     pdf: bool = False
+    sites: WaitingSites | None = None
 
     def read(self, path: Path | Tables) -> Study:
         """Read a study from a file or from tables, and apply the overrides."""
@@ -52,6 +55,8 @@ class Changes:
         if self.seed is not None:
             require(0 <= self.seed < 2**63, "--seed", self.seed, "must be between 0 and 2^63 − 1")
             study = replace(study, seeds=(self.seed,))
+        if self.sites is not None:
+            study = replace(study, engine="processes", sites=self.sites)
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
@@ -77,6 +82,8 @@ class Changes:
             words += ["--seeds", str(self.seeds)]
         if self.engine:
             words += ["--engine", self.engine]
+        if self.sites is not None:
+            words += self.sites.options()
         return shlex.join(words)
 
 
@@ -90,7 +97,8 @@ def run_studies(
         out: The output directory (default: out/NAME). Several studies each get a subdirectory.
         dry_run: Whether to list the runs instead of computing them.
         as_json: Whether to print the results as JSON instead of tables.
-        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, and any fields of `Changes`.
+        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of `WaitingSites`,
+            and any other fields of `Changes`.
     """
     if all(path.is_dir() for path in paths):
         inapplicable_values = [
@@ -102,10 +110,11 @@ def run_studies(
         compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
         return
 
+    sites = _take_sites(settings)
     options = RunOptions(
         jobs=settings.pop("jobs"), on=settings.pop("on"), shard=settings.pop("shard")
     )
-    changes = Changes(**settings)
+    changes = Changes(**settings, sites=sites)
     for path in map(find_study, paths):
         study = changes.read_checked(path)
         if out is None:
@@ -128,6 +137,25 @@ def run_studies(
             if study.tune is not None:
                 fix = "start all shards again to run it with the tuned values"
                 print(f"this study uses [tune]: {fix}")
+
+
+def _take_sites(settings: dict[str, Any]) -> WaitingSites | None:
+    """Remove --listen and its related options from `settings`, and check them."""
+    listen = settings.pop("listen", None)
+    keys = settings.pop("keys", None)
+    insecure = settings.pop("insecure", False)
+    if listen is None:
+        if keys is not None or insecure:
+            message = "--keys and --insecure require --listen HOST:PORT"
+            raise ConfigError(message, key="--listen", code="missing")
+        return None
+
+    for name in ("engine", "jobs", "on", "shard"):
+        if settings.get(name) is not None:
+            problem = f"--{name} cannot be combined with --listen"
+            reason = "the sites compute one run after another"
+            raise ConfigError(f"{problem}, because {reason}", key=f"--{name}", code="conflict")
+    return WaitingSites(listen, keys=keys, insecure=insecure)
 
 
 def _list_runs(study: Study, out: Path, options: RunOptions) -> None:

@@ -24,6 +24,7 @@ from comlad_lab.listing import REGISTRIES
 from comlad_lab.run import Engine
 from comlad_lab.study._options import Search, TableOptions, Tuning
 from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._sites import WaitingSites
 
 # The nested dicts of a parsed TOML file, or of a part of one.
 Tables = Mapping[str, Any]
@@ -96,6 +97,7 @@ class Study(_Settings):
         search: The `[search]` table, if any.
         chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
             choice and the overrides that apply it.
+        sites: The real federation that computes the runs; None if the study starts its own devices.
 
     Raises:
         ConfigError: The seeds, axes and tables are inconsistent.
@@ -110,6 +112,7 @@ class Study(_Settings):
     tune: Tuning | None = None
     search: Search | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
+    sites: WaitingSites | None = None
 
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
@@ -127,6 +130,15 @@ class Study(_Settings):
 
         self._check_relative_targets()
         self._check_axis_roles()
+        if self.sites is not None:
+            self._check_keys_for_sites()
+
+    def _check_keys_for_sites(self) -> None:
+        for key, value in (("data", self.data), ("search", self.search)):
+            if value is not None:
+                problem = f"the key {key} cannot be combined with --listen"
+                reason = "each site chooses its own data and program"
+                raise ConfigError(f"{problem}, because {reason}", key=key, code="conflict")
 
     def _check_relative_targets(self) -> None:
         all_labels = [label for labels in self.axes.values() for label in labels]

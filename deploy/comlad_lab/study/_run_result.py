@@ -308,6 +308,7 @@ def result_key(
     digest_of: Callable[[Path], str] = sha256_of,
     simulator: object = None,
     report: bool = False,
+    on_sites: bool = False,
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result.
 
@@ -318,6 +319,8 @@ def result_key(
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         simulator: The variant's custom `Simulator`, if any.
         report: Whether honest devices report metrics on held-out local data.
+        on_sites: Whether a real federation computes the run. The key cannot cover the scripts and
+            the data of its sites.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
@@ -337,7 +340,9 @@ def result_key(
         # invalidates the results that those versions cached.
         if content["traces"]:
             content["trace_positions"] = "per device"
-    if experiment.devices.command is not None:
+    if on_sites:
+        content["on_sites"] = True
+    elif experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
     if simulator is not None:
         sources = source_digests(Path(getfile(type(simulator))))

@@ -24,6 +24,7 @@ from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_nam
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._simulator import read_variant
+from comlad_lab.study._sites import check_variants, site_warnings
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 
 logger = logging.getLogger(__name__)
@@ -116,6 +117,8 @@ class Runner:
             message = f"{self._variants[labels]}: {first_error}"
             raise ConfigError(message, key=first_error.key, code=first_error.code)
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
+        if study.sites is not None:
+            check_variants([job.experiment() for job in self.jobs])
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
         """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
@@ -129,6 +132,7 @@ class Runner:
             digest_of=self._cached_digest,
             simulator=simulator,
             report=study.report,
+            on_sites=study.sites is not None,
         )
 
         # A variant without Byzantine devices is the usual baseline, so its unused attack does not
@@ -140,9 +144,12 @@ class Runner:
             warnings += simulator.warnings()
         if study.engine == "inprocess":
             warnings += experiment.simulation_warnings()
+        if study.sites is not None:
+            warnings += site_warnings(experiment)
         for warning in warnings:
             self._warnings.setdefault(warning, variant)
 
+        keeps_files = self._options.keep_runs or study.sites is not None
         return RunJob(
             key=key,
             name=f"{variant}, seed {seed}",
@@ -150,8 +157,9 @@ class Runner:
             directory=study.directory,
             engine=study.engine,
             data=data,
-            out=self._cache_directory / key if self._options.keep_runs else None,
+            out=self._cache_directory / key if keeps_files else None,
             report=study.report,
+            sites=study.sites,
         )
 
     def load_cached(self) -> dict[str, RunResult]:

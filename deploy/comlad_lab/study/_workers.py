@@ -23,16 +23,18 @@ from threadpoolctl import threadpool_limits
 from comlad.compression import HasErrorBounds
 from comlad.config import invalid_value_error, require_packages
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
-from comlad.experiment import PreparedRun, experiment_warnings, prepare, run_warnings
+from comlad.experiment import Experiment, PreparedRun, experiment_warnings, prepare, run_warnings
 from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.threads import usable_cores
 from comlad.process.watchdog import watchdog
 from comlad.session import Simulation
 from comlad_deploy.scripts import running_scripts
-from comlad_lab.interrupts import interrupt_on_signals
+from comlad_deploy.supervisor import run_server
+from comlad_lab.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._simulator import Simulator, read_variant
+from comlad_lab.study._sites import WaitingSites
 from comlad_server.result_files import versions
 
 
@@ -49,6 +51,7 @@ class RunJob:
         data: The devices' local data, if any.
         out: The directory in which a networked run keeps its files; None discards them.
         report: Whether honest devices report metrics on held-out local data.
+        sites: The real federation that computes the run; None if the job starts its own devices.
     """
 
     key: str
@@ -59,15 +62,20 @@ class RunJob:
     data: str | None = None
     out: Path | None = None
     report: bool = False
+    sites: WaitingSites | None = None
+
+    def experiment(self) -> Experiment:
+        experiment, _ = read_variant(self.tables, self.directory, self.engine)
+        return experiment
 
     def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""
-        experiment, _ = read_variant(self.tables, self.directory, self.engine)
-        prepared = prepare(experiment)
+        prepared = prepare(self.experiment())
         if self.data is not None:
             prepared = with_local_data(prepared, self.data, report=self.report)
 
-        prepared.check_device_data()
+        if self.sites is None:
+            prepared.check_device_data()
         prepared.check_weights()
         network = prepared.experiment.network
         if network is not None:
@@ -93,7 +101,14 @@ def compute(job: RunJob) -> RunResult:
 
 def _compute_or_raise(job: RunJob) -> RunResult:
     experiment, simulator = read_variant(job.tables, job.directory, job.engine)
-    key = result_key(experiment, job.engine, job.data, simulator=simulator, report=job.report)
+    key = result_key(
+        experiment,
+        job.engine,
+        job.data,
+        simulator=simulator,
+        report=job.report,
+        on_sites=job.sites is not None,
+    )
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
@@ -164,8 +179,11 @@ def _simulate(prepared: PreparedRun) -> RunResult:
 def _run_networked(prepared: PreparedRun, job: RunJob) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
-        # Overwriting is safe: a job runs only if it has no stored result.
-        run_prepared(prepared, directory, RunSettings("processes", overwrite=True, strict=True))
+        if job.sites is None:
+            # Overwriting is safe: a job runs only if it has no stored result.
+            run_prepared(prepared, directory, RunSettings("processes", overwrite=True, strict=True))
+        else:
+            run_until_signal(run_server(prepared.experiment, directory, job.sites.options()))
         _, result = read_run(directory)
         return result
 

@@ -1,0 +1,62 @@
+"""Run only the server of an experiment, for devices that somebody else has started."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from subprocess import DEVNULL
+from tempfile import TemporaryDirectory
+
+from comlad.experiment import Experiment
+from comlad.process.watchdog import watchdog
+from comlad_deploy import _subprocesses
+from comlad_deploy.processes import ProcessError, module_command
+from comlad_server.result_files import write_experiment_file
+
+logger = logging.getLogger(__name__)
+
+# How often the server of one run is started again after a signal has killed it.
+_MAX_RESTARTS = 5
+
+
+async def run_server(experiment: Experiment, directory: Path, options: Sequence[str]) -> None:
+    """Run or resume an experiment, and forward the server's warnings to stderr.
+
+    If this coroutine is cancelled, the server writes a checkpoint and exits.
+
+    Args:
+        experiment: The experiment to serve.
+        directory: The output directory. It may contain an unfinished run of the experiment.
+        options: Options of comlad-server. They must include --listen.
+
+    Raises:
+        ProcessError: The server failed, or was killed too often.
+    """
+    with TemporaryDirectory(prefix="comlad-") as scratch:
+        file = write_experiment_file(Path(scratch), experiment)
+        command = module_command("comlad_server", "--log-level=warning", "--resume")
+        command += [f"--experiment={file}", f"--out={directory}", *options]
+        await _restart_if_killed(command)
+
+
+async def _restart_if_killed(command: list[str]) -> None:
+    """Run a server until it exits, and start it again if a signal kills it."""
+    restarts = 0
+    with watchdog() as variables:
+        while True:
+            server = await _subprocesses.start(
+                command, stdout=DEVNULL, cwd=None, variables=variables
+            )
+            try:
+                failure = await _subprocesses.wait_for_failure(
+                    server, name="the server", program="comlad-server", has_script=False
+                )
+            finally:
+                await _subprocesses.stop([server])
+            if failure is None:
+                return
+
+            was_killed = server.returncode is not None and server.returncode < 0
+            if not was_killed or restarts == _MAX_RESTARTS:
+                raise ProcessError(failure)
+            restarts += 1
+            logger.warning("%s; resuming its run", failure)

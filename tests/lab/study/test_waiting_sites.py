@@ -1,0 +1,81 @@
+"""`comlad study --listen`: what it refuses, and how it caches. test_federation.py runs one."""
+
+from pathlib import Path
+
+import pytest
+from cluster import run_comlad
+from study_samples import AXES, EXPERIMENT
+
+from comlad.errors import ConfigError
+from comlad_lab.study import Changes, RunOptions
+from comlad_lab.study._runner import Runner
+from comlad_lab.study._sites import WaitingSites
+
+SITES = WaitingSites("127.0.0.1:5757")
+
+
+def plan(directory: Path, text: str, changes: Changes) -> Runner:
+    file = directory / "study.toml"
+    file.write_text(text)
+    return Runner(changes.read(file), directory / "out", RunOptions())
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        (EXPERIMENT + '[axis.x]\na = {}\nb = { attack.kind = "alie" }', "attack"),
+        (EXPERIMENT + "[axis.x]\na = {}\nb = { devices.byzantine = 2 }", "devices.byzantine"),
+        (EXPERIMENT + '[network]\nprofile = "lte"', "network"),
+        ("search = {}" + EXPERIMENT, "search"),
+        ('data = "site-{device}.csv"' + EXPERIMENT, "data"),
+    ],
+)
+def test_refuses_settings_that_would_not_reach_the_sites(
+    tmp_path: Path, text: str, key: str
+) -> None:
+    with pytest.raises(ConfigError, match="--listen") as error:
+        plan(tmp_path, text, Changes(sites=SITES))
+
+    assert error.value.key == key
+
+
+@pytest.mark.parametrize(
+    ("listen", "message"),
+    [("127.0.0.1:0", "needs the port"), ("0.0.0.0:5757", "pass --keys DIR")],
+)
+def test_refuses_an_address_that_is_unknown_or_unprotected(listen: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        WaitingSites(listen)
+
+
+def test_never_reuses_a_simulation_as_a_result_of_the_sites(tmp_path: Path) -> None:
+    local = plan(tmp_path, EXPERIMENT + AXES, Changes(engine="processes"))
+    federated = plan(tmp_path, EXPERIMENT + AXES, Changes(sites=SITES))
+
+    assert {job.key for job in local.jobs}.isdisjoint(job.key for job in federated.jobs)
+    assert all(job.out == tmp_path / "out" / "runs" / job.key for job in federated.jobs)
+
+
+@pytest.mark.parametrize(("quorum", "warns"), [(6, False), (5, True)])
+def test_warns_if_a_run_may_continue_without_a_site(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, quorum: int, warns: bool
+) -> None:
+    changes = Changes(assignments=[f"devices.quorum={quorum}"], sites=SITES)
+
+    plan(tmp_path, EXPERIMENT, changes).describe()
+
+    assert ("trained on different data" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--listen=127.0.0.1:5757", "--jobs=2"], "--jobs cannot be combined with --listen"),
+        (["--keys=keys"], "require --listen"),
+    ],
+)
+def test_refuses_options_that_contradict_each_other(options: list[str], message: str) -> None:
+    done = run_comlad("study", "fig4.toml", *options)
+
+    assert done.returncode == 2
+    assert message in done.stderr
