@@ -53,7 +53,8 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     engine = summary["engine"]
     if "transport" in summary:
         engine += f", {summary['transport']}"
-    lines = [f"{name}: {rounds} rounds in {summary['wall_seconds']:.1f} s, engine {engine}"]
+    work = f"{rounds} rounds" if summary["experiment"]["rounds"] else "evaluation only,"
+    lines = [f"{name}: {work} in {summary['wall_seconds']:.1f} s, engine {engine}"]
     if "simulated_seconds" in summary:
         lines.append(f"  time      {summary['simulated_seconds']:,.2f} s, simulated from [network]")
 
@@ -78,7 +79,9 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
 
 
 def _describe_loss(summary: Mapping[str, Any]) -> str:
-    losses = (summary["loss"]["initial"], summary["loss"]["final"])
+    losses = [summary["loss"]["initial"], summary["loss"]["final"]]
+    if summary["experiment"]["rounds"] == 0:
+        losses = losses[:1]
     text = " -> ".join("not finite" if loss is None else f"{loss:.6g}" for loss in losses)
     if "evaluated" in summary:
         text += f" after {summary['evaluated']} rounds"

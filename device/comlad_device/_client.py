@@ -405,6 +405,7 @@ class Client:
             arithmetic=self._arithmetic,
             audited=welcome.audited,
             adds_noise=isinstance(local, NoisyGradients),
+            has_local_tensors=self.script is not None and self.script.has_local_tensors,
         )
         if welcome.downlink_bits is None:
             return claims

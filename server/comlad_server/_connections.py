@@ -435,11 +435,11 @@ class Connections:
         for stream in self.streams.values():
             stream.abort(MessageError(reason, Status.UNAVAILABLE, code="stopped"))
 
-    def offer_final_model(self) -> None:
+    def offer_final_model(self, *, needs_reports: bool = False) -> None:
         """Announce the published model to the devices that have asked for it."""
         for stream in self.ready:
             self.final.offer(stream)
-        self.dispatcher.handle(events.Published())
+        self.dispatcher.handle(events.Published(needs_reports))
 
     @property
     def is_stopped(self) -> bool:

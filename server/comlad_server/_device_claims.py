@@ -43,6 +43,7 @@ class Claims:
         self.samples: dict[int, int] = {}  # by device id
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
+        self.with_local_tensors: set[int] = set()  # devices whose scripts keep tensors local
         self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, _ClaimedBuild] = {}
@@ -57,6 +58,9 @@ class Claims:
             self.held_out.pop(device, None)
         self.samples.update(zip(devices, counts.samples, strict=False))
         self.held_out.update(zip(devices, counts.held_out, strict=False))
+        self.with_local_tensors.difference_update(devices)
+        if counts.has_local_tensors:
+            self.with_local_tensors.update(devices)
 
         for device, scales in zip(devices, counts.scales, strict=False):
             if scales:

@@ -71,7 +71,10 @@ class TrainingRun:
         connections = self.connections
         self._announce_resumption()
         try:
-            if not session.is_over:
+            if self._prepared.needs_site_reports:
+                await self._start(max_connections)
+                await self._evaluate_at_sites()
+            elif not session.is_over or session.rounds == 0:
                 await self._start(max_connections)
                 await self._run_rounds()
                 connections.close()
@@ -172,6 +175,16 @@ class TrainingRun:
                 await recorder.record_all()
             connections.run_is_over = session.is_over
 
+    async def _evaluate_at_sites(self) -> None:
+        """Let the devices evaluate the initial model; raises RoundError if the server is stopped.
+
+        No result is written before the reports have arrived. A server that is killed in the
+        meantime therefore repeats the evaluation when it resumes.
+        """
+        self.connections.run_is_over = True
+        self._publish_final_model()
+        await self._deliver_final_model()
+
     def _open_round(self) -> OpenRound:
         connections = self.connections
         claims = connections.claims
@@ -245,7 +258,7 @@ class TrainingRun:
             await self._recorder.record_all()
             seconds = totals.seconds
             await self._recorder.save_last()
-            if self._publish_final_model():
+            if not self._prepared.needs_site_reports and self._publish_final_model():
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 provisional = self._summary(transport, seconds) | {"provisional": True}
                 self._results.finish_run(self._prepared, session, provisional)
@@ -301,9 +314,16 @@ class TrainingRun:
         """Send the final model, and collect the devices' metrics of it."""
         connections = self.connections
         coordinator = self._session.coordinator
-        connections.offer_final_model()
+        needs_reports = self._prepared.needs_site_reports
+        connections.offer_final_model(needs_reports=needs_reports)
         await self._waiter.wait_for_final_model()
+        if needs_reports:
+            connections.raise_if_stopped()
 
         if missing := sorted(coordinator.final_missing):
             connections.emit("undelivered", devices=missing)
-        self._session.add_final_reports(connections.final.reports, missing + coordinator.absent())
+        self._session.add_final_reports(
+            connections.final.reports,
+            missing=missing + coordinator.absent(),
+            with_local_tensors=connections.claims.with_local_tensors,
+        )

@@ -287,6 +287,9 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
 
     snapshot = Snapshot(header["round"], arrays, header["summary"])
     max_rounds = experiment.rounds + added_rounds(experiment, snapshot.totals())
+    if experiment.rounds == 0:
+        problem = "belongs to a training run; to evaluate its model, use --start-from, not --resume"
+        raise ConfigError(problem, key="rounds", code="mismatch")
     if snapshot.round > max_rounds:
         problem = (
             f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "

@@ -148,7 +148,8 @@ def _existing_results(directory: Path) -> list[str]:
 
     if rounds.is_file() and rounds.stat().st_size == 0:
         has_model = "model.npy" in names or "checkpoints" in names
-        if not has_model or summary_in(directory).get("rounds") == 0:
+        summary = summary_in(directory)
+        if not has_model or (summary.get("rounds") == 0 and "stopped" in summary):
             return []  # the run ended before its first round
     return names
 

@@ -63,7 +63,7 @@ BAD_INPUT = {
     "a negative rate": ("step.learning_rate=-1.0", "learning_rate"),
     "a missing file of arrays": ("problem.arrays='none.npz'", "none.npz"),
     "a string for a number": ("rounds='ten'", "'ten'"),
-    "no rounds": ("rounds=0", "rounds"),
+    "negative rounds": ("rounds=-1", "rounds"),
     "an assignment without a value": ("rounds", "KEY=VALUE"),
 }
 
@@ -113,7 +113,7 @@ def test_server_refuses_invalid_assignments(tmp_path: Path, refusal: Refusal) ->
     file = write_experiment_file(tmp_path, SMALL)
     words = ("--experiment", file, "--listen", "127.0.0.1:0", "--out", tmp_path / "out")
 
-    assert "rounds" in refusal(server, *words, "--set", "rounds=5", "--set", "rounds=0")
+    assert "rounds" in refusal(server, *words, "--set", "rounds=5", "--set", "rounds=-1")
     assert "cuont" in refusal(server, *words, "--set", "devices.cuont=4")
     assert not (tmp_path / "out").exists()
 

@@ -278,6 +278,7 @@ class _Script(ScriptProcess):
     def __init__(self, site: Site, dimension: int) -> None:
         self.failure = Future()
         self.has_final_model = False
+        self.has_local_tensors = False
         self.initial = None
         self.trained_from = np.zeros(dimension)
         self._welcome = None
@@ -289,7 +290,7 @@ class _Script(ScriptProcess):
     def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
         site = self._site
         if event == "welcome":
-            self._answer = Message("ready", {}, [self.trained_from])
+            self._answer = Message("ready", {"has_local_tensors": False}, [self.trained_from])
         elif event == "round" and fields["number"] not in site.skips:
             model, buffers = vectors
             self.trained_from = model.copy()

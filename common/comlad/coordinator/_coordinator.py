@@ -361,8 +361,8 @@ class Coordinator:
         match event:
             case events.Left(process):
                 self._on_left(process)
-            case events.Published():
-                self._final_wait.begin(self._now)
+            case events.Published(needs_reports):
+                self._final_wait.begin(self._now, needs_reports=needs_reports)
             case events.Confirmed(process):
                 self._final_wait.confirmed(process, self._now)
             case events.Measured(transfers) if self._final_wait.has_begun:

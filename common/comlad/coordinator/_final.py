@@ -11,6 +11,9 @@ the model is awaited while it makes progress, as in a round (see `_exchanges.py`
 
 The last two limits do not apply if f is 0, or to the devices in [devices] always_await.
 
+A run with `rounds = 0` has no other result than the devices' reports. Until [devices] final_wait_s,
+it therefore waits for the devices that `quorum` or `always_await` requires, even if they have left.
+
 All timers start with the wait, so that attackers gain nothing by joining one after another.
 """
 
@@ -44,6 +47,7 @@ class FinalWait:
         self._settings = settings
         self._delays = delays
         self._began_at: float | None = None
+        self._needs_reports = False
         self._confirmed_s: dict[int, float] = {}  # the time that each device needed
         self._left_at: dict[int, float] = {}  # when each disconnected, missing device left
         self._progress: dict[int, Progress] = {}
@@ -61,9 +65,10 @@ class FinalWait:
         """The devices that have confirmed the model."""
         return self._confirmed_s.keys()
 
-    def begin(self, now: float) -> None:
+    def begin(self, now: float, *, needs_reports: bool = False) -> None:
         """Start the wait. Devices that left earlier get the full time to reconnect."""
         self._began_at = now
+        self._needs_reports = needs_reports
         self._last_round_s = self._delays.latest_others_s
         self._left_at = dict.fromkeys(self._left_at, now)
         self.wakeup = now
@@ -77,6 +82,7 @@ class FinalWait:
         # A disconnected device is not given up for good: it is awaited again if it reconnects.
         for device in self._left_at.keys() & timeouts.keys():
             timeouts[device] = min(timeouts[device], self._left_at[device] + _RECONNECT_WAIT_S)
+        timeouts.update(dict.fromkeys(self._required(), math.inf))
 
         awaited = sorted(device for device in timeouts if timeouts[device] > now)
         if not awaited or now >= end:
@@ -130,6 +136,14 @@ class FinalWait:
         for process, transfer in transfers.items():
             for device in self.missing.intersection(process):
                 self._progress_of(device).credit_transfer(transfer, now, sharing_count)
+
+    def _required(self) -> Set[int]:
+        """The missing devices without whose reports an evaluation would fail."""
+        if not self._needs_reports:
+            return set()
+        if len(self._confirmed_s) < (self._settings.quorum or 0):
+            return self.missing
+        return self.missing.intersection(self._settings.always_await)
 
     def _forget(self, process: Process) -> None:
         self.missing.difference_update(process)

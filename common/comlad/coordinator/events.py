@@ -244,7 +244,12 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The last round is over, and the final model is offered to the devices that want it."""
+    """The last round is over, and the final model is offered to the devices that want it.
+
+    With `needs_reports`, the run's only result is the devices' evaluation of that model.
+    """
+
+    needs_reports: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,10 @@ class Experiment:
         devices = self.devices
         require(self.name.strip() != "", "name", self.name, "must not be empty")
         require(0 <= self.seed < 2**63, "seed", self.seed, "must be between 0 and 2^63 − 1")
-        require(1 <= self.rounds < 2**32, "rounds", self.rounds, "must be between 1 and 2^32 − 1")
+        require(0 <= self.rounds < 2**32, "rounds", self.rounds, "must be between 0 and 2^32 − 1")
+        if self.privacy is not None:
+            hint = "the privacy guarantee does not cover an evaluation; remove [privacy]"
+            require(self.rounds > 0, "rounds", self.rounds, "must be at least 1", hint)
         if devices.byzantine_count and self.attack is None:
             raise ConfigError(
                 "[devices] byzantine requires an [attack]; set attack.kind to simulate attackers, "
@@ -133,6 +136,11 @@ class Experiment:
         return isinstance(self.problem, External)
 
     @property
+    def has_site_data(self) -> bool:
+        """True if each device brings its own data, which the server never sees."""
+        return self.uses_scripts or is_on_devices(self.problem)
+
+    @property
     def trigger(self) -> Trigger | None:
         """The backdoor trigger whose `attack_success_rate` is measured."""
         if self.evaluation.trigger is not None:
@@ -181,7 +189,6 @@ class Experiment:
     def weighting(self, stated: Mapping[int, int]) -> Weighting:
         """Return the aggregation weights; `stated` maps device IDs to reported sample counts."""
         devices = self.devices
-        is_central = not (is_on_devices(self.problem) or self.uses_scripts)
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified_counts = dict(enumerate(devices.samples or ()))
         return Weighting.from_counts(
@@ -189,7 +196,7 @@ class Experiment:
             tolerate,
             certified_counts,
             devices.cap,
-            are_trusted=is_central,
+            are_trusted=not self.has_site_data,
             caps_by_default=True,
         )
 

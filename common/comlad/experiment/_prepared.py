@@ -64,6 +64,10 @@ class PreparedRun(LoadedRun):
         return self.experiment.rounds
 
     @property
+    def needs_site_reports(self) -> bool:
+        return self.rounds == 0 and self.experiment.has_site_data
+
+    @property
     def evaluation(self) -> Evaluation:
         return self.experiment.evaluation
 

@@ -13,6 +13,7 @@ from numpy.typing import DTypeLike, NDArray
 from comlad.config import read_toml
 from comlad.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices
 from comlad.errors import ConfigError, join_names
+from comlad.runs import read_summary
 
 # The largest accepted difference between two runs' feature scales, in standard deviations. A
 # different held-out split of the same data shifts the scales by less than this.
@@ -94,6 +95,32 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
             if earlier_fraction < problem.held_out_fraction:
                 fix = f"set problem.held_out = {earlier_fraction}"
                 yield f"{prefix} trained on samples that are now held out; {fix}"
+
+
+def held_out_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[str]:
+    """Warn if the saved model was trained on samples that the devices now hold out themselves."""
+    summary = None
+    with suppress(ConfigError):
+        summary = read_summary(model_file(start_from).parent)
+    if summary is None or summary["rounds"] == 0:  # the model's training is unknown
+        return
+
+    earlier = summary["experiment"]
+    earlier_fraction = SampleData(held_out=earlier["problem"].get("held_out")).held_out_fraction
+    claims = summary.get("claimed", {})
+    has_held_out = any("metrics" in claim for claim in claims.values())
+    if not has_held_out:
+        fix = "give the devices different samples with --data, or train with --report"
+    elif earlier["seed"] != seed:
+        fix = f"set seed = {earlier['seed']}"
+    elif earlier_fraction < problem.held_out_fraction:
+        fix = f"set problem.held_out = {earlier_fraction}"
+    else:
+        return
+    yield (
+        f"start_from = {start_from!r}: that run may have trained on samples that the devices now "
+        f"hold out, so their metrics may be too good; {fix}"
+    )
 
 
 def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[str]:

@@ -73,7 +73,7 @@ def _model_summary(
     run: LoadedRun, state: ServerState, initial: Metrics, totals: Totals
 ) -> dict[str, Any]:
     """The keys about the metrics of the first and the last model."""
-    result = metrics_to_json(totals.metrics)
+    result = metrics_to_json(totals.metrics if run.experiment.rounds else initial)
     result["initial"] = metrics_to_json(initial)
     if not initial:
         return result

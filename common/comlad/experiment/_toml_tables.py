@@ -93,7 +93,7 @@ class _TopLevelKeys:
     """The keys before the first table.
 
     Args:
-        rounds: The number of training rounds.
+        rounds: The number of training rounds. With 0, the run only evaluates its initial model.
         name: The name of the run in reports, and of its default output directory, out/NAME.
         seed: The seed of all random draws: Byzantine devices, tasks, masks, minibatches and data.
         start_from: The initial model, as the output directory of a run or a .npy file (default: the

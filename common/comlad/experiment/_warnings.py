@@ -133,6 +133,8 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
     attack = experiment.attack
     devices = experiment.devices
     schedule = experiment.attack_options.schedule
+    if experiment.rounds == 0:  # an evaluation may reuse the file of a training run
+        return
     if attack is not None and devices.byzantine_count == 0:
         yield "[attack] has no effect because [devices] byzantine = 0"
     elif schedule and schedule.is_empty(experiment.rounds):

@@ -34,9 +34,9 @@ _MIN_LAZY_DIMENSION = 2**14
 
 
 class SiteEvaluator(Protocol):
-    """Measures global models on the devices' own test data. Both methods may block.
+    """Measures global models on the devices' own test data. Measuring may block.
 
-    They return named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
+    Metrics are named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
     Non-finite numbers are not reported. The model and its buffers must not be modified.
     """
 
@@ -50,6 +50,9 @@ class SiteEvaluator(Protocol):
 
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
         """Receive the final model, and return its metrics. Not called if the run fails."""
+
+    def has_local_tensors(self, device: int) -> bool:
+        """Return True if the device's metrics also depend on tensors that only it has."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -244,6 +247,7 @@ class Script(Protocol):
     """A training script that runs concurrently with the caller."""
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
+    has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
 
     def start(self, round: int, base: bytes, model: Vector, buffers: Vector) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
@@ -269,6 +273,9 @@ class Scripts(dict[int, Script]):
 
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
         return self[device].finish(model, buffers)
+
+    def has_local_tensors(self, device: int) -> bool:
+        return self[device].has_local_tensors
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

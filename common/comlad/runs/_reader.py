@@ -9,7 +9,7 @@ from typing import Any, BinaryIO
 
 from comlad.config import error_context, read_toml, unreadable_file_error
 from comlad.errors import ConfigError, RoundError
-from comlad.runs._metrics import site_metrics
+from comlad.runs._metrics import metrics_from_json, site_metrics
 from comlad.runs._records import RoundRecord, check_renamed_keys
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
@@ -80,6 +80,8 @@ class RunReader:
         with translate_read_errors(self.directory / "summary.json"):
             totals.device_bytes = summary["devices"]
             rounds = summary["rounds"]
+            if rounds == 0:  # no line has the server's evaluation
+                totals.metrics = metrics_from_json(summary.get("initial", {}))
             # Only the summary has the reports on the final model.
             totals.sites = summary.get("sites", {})
             for device, claim in summary.get("claimed", {}).items():

@@ -45,6 +45,7 @@ from comlad.runs import (
     measure_replies,
     site_metrics,
 )
+from comlad.session._evaluation_only import judge_evaluation
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best, Selection
 from comlad.session._snapshot import Snapshot
@@ -63,6 +64,10 @@ class Job(Protocol):
     @property
     def rounds(self) -> int:
         """T, the configured number of rounds."""
+
+    @property
+    def needs_site_reports(self) -> bool:
+        """True if the run has no rounds, and its result is the devices' evaluation of the model."""
 
     @property
     def evaluation(self) -> Evaluation:
@@ -155,7 +160,8 @@ class Session:
             self._initial_metrics: Metrics = snapshot.summary["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
 
-        self.is_resumable = True  # false once the model has diverged
+        self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
+        self._evaluation_warnings: Sequence[str] = ()
         absent = () if snapshot is None else snapshot.absent()
         samples = self.coordinator.roster.samples
         # The states after the last calls of `new_record` and of `add`. They differ while a record
@@ -274,10 +280,17 @@ class Session:
             sites=sites,
         )
 
-    def add_final_reports(self, reports: Mapping[int, SiteReport], missing: _Ids = ()) -> None:
+    def add_final_reports(
+        self, reports: Mapping[int, SiteReport], missing: _Ids = (), with_local_tensors: _Ids = ()
+    ) -> None:
         """Add the reports on the final model to the summary.
 
-        `missing` are the devices whose reports may be absent because they are late.
+        If the job needs these reports and they do not suffice, this sets `failure`.
+
+        Args:
+            reports: The reports by device id.
+            missing: The devices whose reports may be absent because they are late.
+            with_local_tensors: The devices whose scripts keep tensors local.
         """
         devices = self.coordinator.devices
         state = self.recorded_state
@@ -287,6 +300,12 @@ class Session:
         self.totals.add_reports(state.round, reports, sites.combined())
         selection = self._selection.after_site_evaluation(state, sites)
         self._recorded = self._recorded._replace(selection=selection)
+
+        if self._job.needs_site_reports:
+            verdict = judge_evaluation(sites, devices, with_local_tensors)
+            self._evaluation_warnings = verdict.warnings
+            self.failure = verdict.failure
+            self.is_resumable = verdict.failure is None  # devices would send the same reports again
 
     def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
         """The devices' evaluation of the model that a round started from."""
@@ -479,6 +498,8 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
+        if self._evaluation_warnings:
+            summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
         monitored = self._job.evaluation.monitored

@@ -167,7 +167,8 @@ class Simulation:
             message = encode_report(session.state.round, metrics)
             _, process_reports = parse_report(message, process)
             reports.update(process_reports)
-        session.add_final_reports(reports)
+        with_local_tensors = [device for device in reports if evaluator.has_local_tensors(device)]
+        session.add_final_reports(reports, with_local_tensors=with_local_tensors)
 
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""

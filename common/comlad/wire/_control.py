@@ -46,6 +46,7 @@ class ReadyClaims(NamedTuple):
     model_id: int | None = None
     adds_noise: bool = False
     resume: pb.Resume | None = None
+    has_local_tensors: bool = False
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
@@ -166,6 +167,7 @@ def parse_ready(
         model_id=ready.model_id if ready.HasField("model_id") else None,
         adds_noise=ready.adds_noise,
         resume=resume,
+        has_local_tensors=ready.has_local_tensors,
     )
 
 
@@ -219,6 +221,7 @@ def encode_ready(claims: ReadyClaims) -> bytes:
         model_id=claims.model_id,
         adds_noise=claims.adds_noise,
         resume=claims.resume,
+        has_local_tensors=claims.has_local_tensors,
     )
     envelope_bytes = 8  # room for the tag and length of Ready within the TrainRequest
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - envelope_bytes:

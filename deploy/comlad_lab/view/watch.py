@@ -248,7 +248,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
         Text(status.name, style="bold"),
         Text(status.state, style=_STATE_COLORS.get(status.state, "")),
         ProgressBar(max(status.rounds, 1), status.closed_rounds, width=20),
-        Text(f"round {status.closed_rounds} of {status.rounds}"),
+        Text(_progress_text(status)),
         Text(_time_left(status)),
     )
 
@@ -276,6 +276,12 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     for connection, color in _CONNECTION_COLORS.items():
         rows.highlight_words([f"  {connection}  "], color)
     return Group(head, *lines, headings, rows)
+
+
+def _progress_text(status: RunStatus) -> str:
+    if status.rounds == 0:
+        return "evaluation only"
+    return f"round {status.closed_rounds} of {status.rounds}"
 
 
 def _time_left(status: RunStatus) -> str:

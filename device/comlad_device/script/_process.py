@@ -57,6 +57,7 @@ class ScriptProcess:
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
+        self.has_local_tensors = False  # known after `welcome`
         self._kill = os.kill
         if "start_new_session" in options:
             self._kill = getattr(os, "killpg", os.kill)  # Windows has no process groups
@@ -95,7 +96,9 @@ class ScriptProcess:
 
         self._welcome = fields
         self._send("welcome", **fields, device=device, rounds=rounds)
-        self.initial = self._expect().vectors[0]
+        ready = self._expect()
+        self.initial = ready.vectors[0]
+        self.has_local_tensors = ready.fields["has_local_tensors"]
 
     def start(self, round: int, base: bytes, model: Array, buffers: Array) -> None:
         """Send a round to the script, unless the script already has it."""

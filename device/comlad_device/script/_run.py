@@ -111,7 +111,7 @@ class Run:
 
         weights = self._site.zeros(layout.parameters, layout.dtype)
         self._site.read_into(tensors, layout.parameters, weights)
-        self._site.send("ready", weights)
+        self._site.send("ready", weights, has_local_tensors=bool(tensors.local))
 
     def __iter__(self) -> Self:
         return self

@@ -103,7 +103,7 @@ class RunContents:
                 self._add(record)
             if not run.totals.rounds:
                 self._clear()
-            elif run.totals.sites.get("rounds") == run.totals.rounds:
+            if run.totals.sites.get("rounds") == run.totals.rounds:
                 # The devices have evaluated the final model, which no round record covers.
                 self._add_sites(run.totals.sites["metrics"])
 

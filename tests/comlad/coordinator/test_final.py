@@ -17,7 +17,9 @@ Behavior = Callable[[int], Iterable[events.Event]]  # the events of each second
 class Delivery:
     """A run of five devices that has published its model at time 0."""
 
-    def __init__(self, wanting: Iterable[int] = range(5), **devices: Any) -> None:
+    def __init__(
+        self, wanting: Iterable[int] = range(5), *, needs_reports: bool = False, **devices: Any
+    ) -> None:
         tables = {
             "name": "final",
             "rounds": 1,
@@ -30,7 +32,7 @@ class Delivery:
         self.actions: list[Action] = []
         for device in wanting:
             self.coordinator.handle(events.Joined((device,), wants_model=True), 0.0)
-        self.coordinator.handle(events.Published(), 0.0)
+        self.coordinator.handle(events.Published(needs_reports), 0.0)
 
     def seconds(self, *behaviors: Behavior) -> int:
         """The duration of the wait for a driver that ticks only when it is asked to."""
@@ -235,3 +237,16 @@ def test_adds_the_time_of_the_others_to_the_budget_of_the_run() -> None:
     publish(driver, others_s=2)
 
     assert driver.proceeds_at() == 12 + 1 + 12
+
+
+@pytest.mark.parametrize(
+    ("devices", "seconds"), [({}, 5), ({"quorum": 5}, 200), ({"always_await": [4]}, 200)]
+)
+def test_an_evaluation_awaits_a_required_device_that_has_left(
+    devices: dict[str, Any], seconds: int
+) -> None:
+    others = [events.Confirmed((device,)) for device in range(4)]
+    leaves = at(0, *others, events.Left((4,)))
+    returns = at(200, events.Joined((4,), wants_model=True), events.Confirmed((4,)))
+
+    assert Delivery(needs_reports=True, **devices).seconds(leaves, returns) == seconds

@@ -176,7 +176,7 @@ BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
         "compressor.keep",
     ),
     "negative rate": ({"step": {"learning_rate": -0.001}}, "invalid-value", "step.learning_rate"),
-    "zero rounds": ({"rounds": 0}, "invalid-value", "rounds"),
+    "negative rounds": ({"rounds": -1}, "invalid-value", "rounds"),
     "more rounds than 32 bits count": ({"rounds": 2**32}, "invalid-value", "rounds"),
     "negative seed": ({"seed": -1}, "invalid-value", "seed"),
     "empty name": ({"name": "  "}, "invalid-value", "name"),

@@ -9,6 +9,7 @@ from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.audits import Audits
 from comlad.experiment._features.backdoors import Backdoors
 from comlad.experiment._features.device_data import DeviceData
+from comlad.experiment._features.evaluation_only import EvaluationOnly
 from comlad.experiment._features.local_training import LocalSteps, sends_model_changes
 from comlad.experiment._features.privacy import DifferentialPrivacy
 from comlad.experiment._features.scripts import TrainingScripts
@@ -26,5 +27,6 @@ def features_of(experiment: Experiment) -> list[type[Feature]]:
         SampleWeights: weights_by_samples(experiment.problem),
         TrainingScripts: experiment.uses_scripts,
         Backdoors: experiment.trigger is not None,
+        EvaluationOnly: experiment.rounds == 0,
     }
     return [feature for feature in is_used if is_used[feature]]

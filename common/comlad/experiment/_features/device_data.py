@@ -89,6 +89,9 @@ class HeldOutEvaluator:
         metrics["loss"] = metrics.pop("held_out_loss", metrics["loss"])
         return metrics
 
+    def has_local_tensors(self, device: int) -> bool:
+        return False
+
 
 def can_evaluate(problem: Problem) -> bool:
     """Return True if the server has samples on which to evaluate models."""

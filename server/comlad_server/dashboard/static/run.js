@@ -34,16 +34,17 @@ const roundsPerSecond = (status) =>
 
 function renderRun({ experiment, status, selection }) {
   const { state, rounds, closed_rounds: closed } = status;
-  const progress = isOver(state) ? STATES[state] : percent(closed / rounds, 0);
+  const fraction = rounds ? closed / rounds : Number(state === 'finished');
+  const progress = isOver(state) ? STATES[state] : percent(fraction, 0);
   document.title = `${progress} ${experiment.name}`;
   write(find('name'), experiment.name);
   write(find('parts'), describe(experiment));
-  write(find('state'), STATES[state] ?? state);
+  write(find('state'), state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state);
   find('state').className = state;
-  find('progress').value = closed / rounds;
+  find('progress').value = fraction;
   const left = state === 'training' && (rounds - closed) / roundsPerSecond(status);
   const rest = left && Number.isFinite(left) ? `, about ${duration(Math.ceil(left))} left` : '';
-  write(find('closed'), `round ${count(closed)} of ${count(rounds)}${rest}`);
+  write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
   write(find('selection'), describeSelection(selection));

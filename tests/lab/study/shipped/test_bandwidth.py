@@ -154,7 +154,7 @@ def test_refuses_invalid_options_before_the_first_run(
 ) -> None:
     write_experiment_file(tmp_path, TINY)
     write_experiment_file(tmp_path, {**TINY, "name": "other", "seed": 1})
-    write_experiment_file(tmp_path, {**TINY, "name": "broken", "rounds": 0})
+    write_experiment_file(tmp_path, {**TINY, "name": "broken", "rounds": -1})
     write_experiment_file(tmp_path, {**TINY, "name": "far", "network": {}})
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", "")  # hides unshare

@@ -1,0 +1,74 @@
+"""Judge a run with `rounds = 0`, whose only result is the devices' evaluation of one model."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from comlad.config import format_ids
+from comlad.coordinator import Devices
+from comlad.errors import RoundError
+from comlad.runs import SiteEvaluation
+
+_HOW_TO_REPORT = (
+    "a script must call run.report() after its loop, and a device with --data needs --report; "
+    "if the devices need more time, raise [devices] final_wait_s"
+)
+
+
+class EvaluationVerdict(NamedTuple):
+    """Whether the evaluation took place, and the caveats of its result."""
+
+    failure: RoundError | None
+    warnings: list[str]
+
+
+def judge_evaluation(
+    sites: SiteEvaluation, devices: Devices, with_local_tensors: Collection[int]
+) -> EvaluationVerdict:
+    """Decide whether the devices' reports suffice. [devices] quorum and always_await apply.
+
+    Args:
+        sites: The reports on the model.
+        devices: The [devices] table.
+        with_local_tensors: The devices whose scripts keep tensors local.
+    """
+    silent = set(range(devices.count)).difference(sites.reports)
+    shortfall = _shortfall(sites, devices, silent)
+    if shortfall:
+        reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
+        return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
+
+    warnings = []
+    if silent:
+        warnings.append(
+            f"the evaluation covers {len(sites.reports)} of {devices.count} sites, because "
+            f"{_name(silent)} reported no metrics; to require all, set [devices] quorum = "
+            f"{devices.count}"
+        )
+    personalized = sites.reports.keys() & set(with_local_tensors)
+    if personalized:
+        warnings.append(
+            f"the evaluated model lacks the keep_local tensors of {_name(personalized)}; the "
+            "metrics are those of untrained tensors, unless each script loads its own"
+        )
+    return EvaluationVerdict(failure=None, warnings=warnings)
+
+
+def _shortfall(sites: SiteEvaluation, devices: Devices, silent: set[int]) -> str | None:
+    """The reason why the reports do not suffice; None if they do."""
+    if not sites.reports:
+        return "no device reported metrics"
+
+    coverage = f"only {len(sites.reports)} of {devices.count} devices reported metrics"
+    if devices.quorum is not None and len(sites.reports) < devices.quorum:
+        return f"{coverage}, but the quorum is {devices.quorum}"
+    required = silent.intersection(devices.always_await)
+    if required:
+        return f"{_name(required)} of [devices] always_await reported no metrics"
+    if not sites.combined():
+        return f"no metric has the {2 * sites.f + 1} reports that f = {sites.f} requires"
+    return None
+
+
+def _name(devices: Collection[int]) -> str:
+    noun = "devices" if len(devices) > 1 else "device"
+    return f"{noun} {format_ids(devices)}"

@@ -1,0 +1,185 @@
+"""`rounds = 0`: the sites evaluate a given model, and nothing is trained."""
+
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cluster import PATIENCE_S, devices, serving, summary_in, wait_until, write_experiment_file
+
+import comlad
+from comlad.runs import RunReader
+from comlad_lab.cli import main
+from comlad_server.dashboard._contents import RunContents
+
+pytestmark = pytest.mark.integration
+
+# Device i reports the distance of the weight from i. Its arguments select a behavior.
+SCRIPT = """
+import pathlib, sys, time
+import numpy as np
+import comlad
+
+model = {"w": np.zeros(1), "head": np.zeros(1)}
+with comlad.join(model, keep_local=["head"]) as run:
+    for round in run:
+        raise AssertionError("there are no rounds")
+    if "wait" in sys.argv:
+        pathlib.Path("evaluating").touch()
+        while not pathlib.Path("continue").exists():
+            time.sleep(0.01)
+    if f"silent-{run.device}" not in sys.argv:
+        run.report({"error": abs(model["w"][0] - run.device)})
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("evaluate.py").write_text(SCRIPT)
+    model = {"w": np.full(1, 5.0), "head": np.ones(1)}
+    comlad.save_initial(model, "given.safetensors", keep_local=["head"])
+
+
+def scripts(*arguments: str, **settings: Any) -> dict[str, Any]:
+    command = ["python", "evaluate.py", *arguments]
+    return {
+        "name": "check",
+        "rounds": 0,
+        "preset": "fedavg",
+        "devices": {"count": 2, "command": command, **settings},
+        "problem": {"kind": "external", "initial": "given.safetensors"},
+    }
+
+
+def own_data(**changes: Any) -> dict[str, Any]:
+    rng = np.random.default_rng(3)
+    labels = np.arange(40) % 2
+    for device in range(2):
+        features = rng.normal(3 * labels[:, None], 1, (len(labels), 3))
+        np.savez(f"own-{device}.npz", features=features, labels=labels)
+    problem = {"kind": "softmax-regression", "data": "devices", "shape": [3], "classes": 2}
+    return {
+        "name": "own",
+        "rounds": 5,
+        "devices": {"count": 2},
+        "problem": problem,
+        "step": {"learning_rate": 0.1},
+        **changes,
+    }
+
+
+def run(tables: dict[str, Any], out: str, *options: str) -> int:
+    """Call `comlad run`, and return its exit status."""
+    file = write_experiment_file(Path.cwd(), tables)
+    try:
+        main(["run", str(file), "--engine", "inprocess", "--out", out, *options])
+    except SystemExit as ended:
+        return int(ended.code or 0)
+    return 0
+
+
+def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) -> None:
+    status = run(scripts(), "out")
+
+    summary = summary_in(Path("out"))
+    assert status == 0
+    assert summary["sites"]["metrics"] == {"error": 4.5}
+    assert summary["bytes"]["up"]["payload"] == 0
+    assert "lacks the keep_local tensors of devices 0-1" in summary["warnings"][0]
+    assert "check: evaluation only" in capsys.readouterr().out
+
+    main(["report", "out"])
+    assert "error 4.5" in capsys.readouterr().out
+    assert RunReader(Path("out")).rows() == []
+    assert RunContents(Path("out")).view()["site_curve"]["site_error"] == [4.5]
+    assert run(scripts(), "out") == 2  # the result is protected like any other
+
+
+def test_names_a_site_without_metrics() -> None:
+    assert run(scripts("silent-0"), "out") == 0
+
+    warnings = summary_in(Path("out"))["warnings"]
+    assert "covers 1 of 2 sites, because device 0 reported no metrics" in warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("tables", "reason"),
+    [
+        (scripts("silent-0", "silent-1"), "no device reported metrics"),
+        (scripts("silent-0", quorum=2), "only 1 of 2 devices reported metrics"),
+        (scripts("silent-0", always_await=[0]), "device 0 of [devices] always_await"),
+    ],
+)
+def test_fails_without_enough_reports(tables: dict[str, Any], reason: str) -> None:
+    assert run(tables, "out") == 1
+    assert reason in summary_in(Path("out"))["stopped"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_restarted_server_repeats_an_unfinished_evaluation(
+    tmp_path: Path, number: signal.Signals
+) -> None:
+    tables = scripts(count=1)
+    options = ["--device=0", "--state=none", "--", sys.executable, "evaluate.py", "wait"]
+
+    with serving(tables, tmp_path) as first, devices(first.address, None, options=options) as sites:
+        wait_until(Path("evaluating").exists, "the evaluation")
+        first.process.send_signal(number)
+        assert first.end()[0] != 0
+
+        with serving(tables, tmp_path, "--resume", listen=first.address) as second:
+            Path("continue").touch()
+            summary = second.finish()
+        assert sites[0].wait(PATIENCE_S) == 0
+
+    assert summary["sites"]["metrics"] == {"error": 5.0}
+    assert "keep_local" in summary["warnings"][0]
+
+
+@pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
+def test_devices_score_an_earlier_run_as_they_did_at_its_end(engine: str) -> None:
+    data = ("--data", "own-{device}.npz", "--report")
+    run(own_data(), "trained", *data)
+
+    status = run(own_data(rounds=0), "out", *data, "--start-from=trained", f"--engine={engine}")
+
+    trained = summary_in(Path("trained"))
+    evaluated = summary_in(Path("out"))
+    assert status == 0
+    assert evaluated["sites"]["metrics"] == trained["sites"]["metrics"]
+    assert evaluated["model_sha256"] == trained["model_sha256"]
+
+
+@pytest.mark.parametrize(
+    ("training_options", "fix"),
+    [((), "train with --report"), (("--report", "--set=seed=7"), "set seed = 7")],
+)
+def test_warns_if_the_model_has_seen_the_held_out_samples(
+    training_options: tuple[str, ...], fix: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = ("--data", "own-{device}.npz")
+    run(own_data(), "trained", *data, *training_options)
+
+    run(own_data(rounds=0), "out", *data, "--report", "--start-from=trained")
+
+    assert fix in caplog.text
+
+
+def test_devices_with_their_own_data_need_report(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(own_data(rounds=0), "out", "--data", "own-{device}.npz") == 2
+    assert "add --report" in capsys.readouterr().err
+
+
+def test_the_server_evaluates_central_data() -> None:
+    tables = own_data(problem={"kind": "linear-regression"})
+    run(tables, "trained")
+
+    status = run(tables | {"rounds": 0}, "out", "--start-from=trained")
+
+    trained_loss = summary_in(Path("trained"))["loss"]["final"]
+    assert status == 0
+    assert summary_in(Path("out"))["loss"]["final"] == trained_loss
