@@ -153,6 +153,7 @@ class _Script(ScriptProcess):
             # In a new session, Ctrl-C reaches only the engine, which saves its results first.
             start_new_session=True,
         )
+        self.evaluation_every = prepared.experiment.evaluation.every or 1
 
     def _still_waiting(self) -> None:
         self._check_signals()

@@ -432,6 +432,7 @@ class Client:
         device = group.devices[0]
         key = group.keys[0]
         await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
+        self.script.evaluation_every = welcome.evaluation_every
         stage.scripts[device] = self.script
 
     def _begin_run(self, run: Welcome) -> None:

@@ -181,7 +181,7 @@ def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) ->
         comlad.save_initial(new_model() | {"w": weights}, "initial.safetensors")
         assert run(tables, engine, "--overwrite").returncode == 0
         sizes.append(summary_in(Path(engine))["bytes"]["down"]["payload"])
-        errors.append(read_rounds(Path(engine))[0]["sites"]["mse"])
+        errors.append(read_rounds(Path(engine))[0]["sites"]["local/mse"])
 
     assert sizes[1] - sizes[0] == 3 * 9 * 8  # devices, parameters, bytes
     assert errors[1] == pytest.approx(1)  # only the bias is wrong

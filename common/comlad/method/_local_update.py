@@ -18,7 +18,14 @@ from numpy.typing import NDArray
 from comlad.coding import Coding
 from comlad.compression import Payload
 from comlad.config import can_use_shortcut
-from comlad.estimators import LAST_MODEL, Estimator, LocalGradient, StateVectors, Vector
+from comlad.estimators import (
+    LAST_MODEL,
+    Estimator,
+    LocalGradient,
+    StateVectors,
+    Vector,
+    keeps_own_model,
+)
 from comlad.method._extras import ExtraFields
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
@@ -237,7 +244,7 @@ class ModelChanges(PseudoGradients):
 class ScriptResult(NamedTuple):
     """The result of one round of a training script."""
 
-    metrics: Mapping[str, float]  # measured on the model that the script received
+    metrics: Mapping[str, float]  # scores of the global model, and local metrics
     samples: int = 0  # the size of its training set; 0 if updates are not weighted
     change: Vector | None = None  # received model − trained model; None if it sends no update
     buffers: Vector | None = None  # the model's buffers after training, as one flat vector
@@ -249,11 +256,19 @@ class Script(Protocol):
     initial: Vector | None  # the weights with which it has joined; None after its first round
     has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
 
-    def start(self, round: int, base: bytes, model: Vector, buffers: Vector) -> None:
+    def start(
+        self,
+        round: int,
+        base: bytes,
+        model: Vector,
+        buffers: Vector,
+        global_model: Vector | None = None,
+    ) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
 
         `base` is a digest of the global model, its buffers and the plan's extras. The round alone
         does not identify them, because a restarted server may repeat it with a different model.
+        `global_model` is None if `model` is the global model.
         """
 
     def result(self) -> ScriptResult:
@@ -297,7 +312,9 @@ class ScriptUpdate(LocalUpdate):
         updates = []
         for script, state in zip(scripts, states, strict=True):
             start_model = self.estimator.start_model(batch.model, state)
-            script.start(batch.round, base_hash.digest(), start_model, batch.buffers)
+            is_own_model = keeps_own_model(self.estimator) or (start_model != batch.model).any()
+            global_model = batch.model if is_own_model else None
+            script.start(batch.round, base_hash.digest(), start_model, batch.buffers, global_model)
             # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The next loop adds
             # the second term.
             offset = np.subtract(batch.model, start_model, out=start_model)

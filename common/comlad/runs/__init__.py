@@ -17,6 +17,7 @@ from comlad.runs._bytes import (
     readable_bytes,
 )
 from comlad.runs._metrics import (
+    LOCAL_PREFIX,
     SITE_PREFIX,
     Estimates,
     Evaluation,
@@ -52,6 +53,7 @@ from comlad.runs._totals import REPLY_KINDS, Totals, describe_audits, staleness_
 
 __all__ = [
     "BYTE_UNITS",
+    "LOCAL_PREFIX",
     "REPLY_KINDS",
     "SITE_PREFIX",
     "AuditRecord",

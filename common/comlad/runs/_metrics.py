@@ -31,6 +31,8 @@ Metrics = Mapping[str, float | None]
 _TOP_LEVEL_METRICS = ("loss", "accuracy")
 # Distinguishes a combined site metric from the server's metric of the same name.
 SITE_PREFIX = "site_"
+# Marks a site metric that was measured on a site's own weights, instead of on the global model.
+LOCAL_PREFIX = "local/"
 
 # The default of `distances`. Measuring ten updates costs about 5% of a small in-process round.
 _DEFAULT_DISTANCE_INTERVAL = 10
@@ -74,6 +76,11 @@ class Evaluation(Validated):
             require(self.samples >= 1, "samples", self.samples, 'must be at least 1 or "all"')
         if self.minimize is not None and self.maximize is not None:
             raise invalid_value_error("maximize", self.maximize, "cannot be combined with minimize")
+        for key, name in (("minimize", self.minimize), ("maximize", self.maximize)):
+            if name is not None and name.startswith(SITE_PREFIX + LOCAL_PREFIX):
+                problem = "cannot be a local metric, which does not describe the global model"
+                hint = "return the metric from comlad.join(model, evaluate=function)"
+                raise invalid_value_error(key, name, problem, hint)
         if self.min_delta is not None:
             require(self.min_delta >= 0, "min_delta", self.min_delta, "must be at least 0")
 

@@ -5,11 +5,14 @@ exchange these messages, in order:
 
     script   join      the arguments of `comlad.join`
     device   welcome   the layout of the model, and the facts about the run
-    script   ready     the model matches the layout; its own weights
+    script   ready     the model matches the layout; its own weights; whether it evaluates
     device   round     the model and the buffers               (these two repeat)
     script   reply     metrics; the change of the model and the new buffers, unless skipped
     device   final     the final model and buffers
     script   reply     metrics of the final model
+
+With error feedback, the model of a round is not the global one. The global model then follows as a
+third vector whenever the script is to evaluate it.
 
 Either side may send "error" with a reason instead, and then closes the channel.
 """

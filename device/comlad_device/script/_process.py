@@ -10,6 +10,8 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, cast
 
+import numpy as np
+
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.method import ScriptResult, ScriptUpdate
@@ -19,6 +21,7 @@ from comlad_device.script._channel import INVITATION, Message, ScriptChannel, li
 
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
+_NO_WEIGHTS = np.empty(0)
 
 
 class ScriptError(ComladError):
@@ -58,6 +61,8 @@ class ScriptProcess:
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
         self.has_local_tensors = False  # known after `welcome`
+        self.evaluation_every = 1  # the rounds between two calls of the script's `evaluate`
+        self._evaluates = False  # true if the script has passed `evaluate=`
         self._kill = os.kill
         if "start_new_session" in options:
             self._kill = getattr(os, "killpg", os.kill)  # Windows has no process groups
@@ -99,14 +104,29 @@ class ScriptProcess:
         ready = self._expect()
         self.initial = ready.vectors[0]
         self.has_local_tensors = ready.fields["has_local_tensors"]
+        self._evaluates = ready.fields["evaluates"]
 
-    def start(self, round: int, base: bytes, model: Array, buffers: Array) -> None:
+    def start(
+        self,
+        round: int,
+        base: bytes,
+        model: Array,
+        buffers: Array,
+        global_model: Array | None = None,
+    ) -> None:
         """Send a round to the script, unless the script already has it."""
         self.initial = None
-        if self._task != (round, base):
-            self._task = (round, base)
-            self._result = None
-            self._send("round", model, buffers, number=round)
+        if self._task == (round, base):
+            return
+        self._task = (round, base)
+        self._result = None
+
+        is_global = global_model is None
+        is_due = self._evaluates and round % self.evaluation_every == 0
+        if global_model is None or not is_due:
+            global_model = _NO_WEIGHTS
+        vectors = (model, buffers, global_model)
+        self._send("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
 
     def result(self) -> ScriptResult:
         """Wait for the script's reply; it is empty if the script has left."""
@@ -131,7 +151,7 @@ class ScriptProcess:
             self.result()  # the script may still be training
         self.has_final_model = not self.failure.done()
         self._result = None
-        self._send("final", model, buffers)
+        self._send("final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates)
         return self.result().metrics
 
     def wait(self) -> None:

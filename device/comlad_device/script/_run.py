@@ -11,8 +11,8 @@ import numpy as np
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
-from comlad.tensors import Array, Layout, named_numbers, total_size, views
-from comlad.wire import check_metrics
+from comlad.tensors import Array, Layout, total_size, views
+from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
 
@@ -22,6 +22,7 @@ logger = logging.getLogger("comlad")
 def join(
     model: Any,
     *,
+    evaluate: Evaluate | None = None,
     keep_local: Iterable[str] = (),
     server: str | None = None,
     device: int | None = None,
@@ -31,9 +32,8 @@ def join(
 ) -> "Run":
     """Join a run with `[problem] kind = "external"` as one device; blocks until it is admitted.
 
-        with comlad.join(model, keep_local=["head.*"]) as run:
+        with comlad.join(model, evaluate=evaluate) as run:
             for round in run:                           # `model` now holds the global weights
-                round.report(evaluate(model))           # optional
                 train_one_epoch(model, loader, optimizer)
                 round.send(samples=len(loader.dataset))
         # `model` now holds the final global weights
@@ -44,6 +44,10 @@ def join(
     Args:
         model: A PyTorch module on any accelerator, or a dict of numpy arrays. It is updated in
             place. Frozen parameters are never sent, and tied weights are sent once.
+        evaluate: A function that takes `model` and returns numbers by name. comlad calls it while
+            the model holds the global weights: every `evaluation.every` rounds, and for the final
+            model. A module is in evaluation mode during the call. Afterwards, comlad restores its
+            modes, its tensors and the global random generators of Python, numpy and PyTorch.
         keep_local: Patterns such as "head.*" for the tensors that are neither sent nor overwritten.
         server: HOST:PORT (default: $COMLAD_SERVER).
         device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
@@ -64,7 +68,7 @@ def join(
         "insecure": insecure,
         "connect_timeout": connect_timeout,
     }
-    return Run(model, patterns, options)
+    return Run(model, patterns, options, evaluate=evaluate)
 
 
 class Run:
@@ -77,11 +81,19 @@ class Run:
         seed: A 32-bit seed that depends on the experiment's seed and on the device.
     """
 
-    def __init__(self, model: Any, keep_local: list[str], options: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        model: Any,
+        keep_local: list[str],
+        options: Mapping[str, Any],
+        *,
+        evaluate: Evaluate | None = None,
+    ) -> None:
         self._model = model
         self._keep_local = keep_local
         self._round: Round | None = None
-        self._final_metrics: dict[str, float] | None = None  # None until the last round is over
+        self._has_final_model = False
+        self._scores = Scores(model, keep_local, evaluate)
         self._samples: int | None = None
         tensors = ModelTensors(model, keep_local)
 
@@ -111,7 +123,12 @@ class Run:
 
         weights = self._site.zeros(layout.parameters, layout.dtype)
         self._site.read_into(tensors, layout.parameters, weights)
-        self._site.send("ready", weights, has_local_tensors=bool(tensors.local))
+        self._site.send(
+            "ready",
+            weights,
+            has_local_tensors=bool(tensors.local),
+            evaluates=self._scores.has_function,
+        )
 
     def __iter__(self) -> Self:
         return self
@@ -120,32 +137,41 @@ class Run:
         """Wait for the next round, and load its global weights into the model."""
         if self._round is not None and self._round.is_open:
             self._round.skip("round.send() was not called")
-        if self._final_metrics is not None:
+        if self._has_final_model:
             raise StopIteration
 
         message = self._site.receive()
-        weights, buffers = message.vectors
-        tensors = self._tensors()
-        layout = self._layout
-        self._site.load(tensors, layout.parameters, weights)
-        self._site.load(tensors, layout.buffers, buffers)
-        if message.event == "final":
-            self._final_metrics = {}
+        weights, buffers, global_weights = message.vectors
+        is_global = message.fields["is_global"]
+        self._has_final_model = message.event == "final"
+        if message.fields["evaluate"]:
+            self._load(weights if is_global else global_weights, buffers)
+            self._scores.evaluate(is_leader=self._site.is_leader)
+        tensors = self._load(weights, buffers)
+        self._scores.loaded(is_global=is_global)
+        if self._has_final_model:
             raise StopIteration
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
-        start = self._site.read_into(tensors, layout.parameters, weights)
+        start = self._site.read_into(tensors, self._layout.parameters, weights)
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
 
+    def _load(self, weights: Array, buffers: Array) -> ModelTensors:
+        """Copy flat vectors into the model, and return its tensors."""
+        tensors = self._tensors()
+        self._site.load(tensors, self._layout.parameters, weights)
+        self._site.load(tensors, self._layout.buffers, buffers)
+        return tensors
+
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Report metrics of the final model, after the loop and before the `with` block ends."""
-        if self._final_metrics is None:
+        """Like `Round.report`, but after the loop and before the `with` block ends."""
+        if not self._has_final_model:
             message = "run.report() needs the final model, which arrives when the loop ends"
             raise ComladError(f"{message} without a break; in the loop, use round.report()")
-        self._final_metrics = _with_metrics(self._final_metrics, metrics)
+        self._scores.report(metrics)
 
     def __enter__(self) -> Self:
         return self
@@ -155,8 +181,8 @@ class Run:
 
     def _close(self, error: BaseException | None) -> None:
         with self._cleanup:
-            if self._final_metrics is not None:
-                self._site.leave("reply", metrics=self._final_metrics)
+            if self._has_final_model:
+                self._site.leave("reply", metrics=self._scores.take())
                 return
 
             if error is None:
@@ -186,14 +212,18 @@ class Round:
     def __init__(self, run: Run, number: int, start: Array) -> None:
         self._run = run
         self._start = start
-        self._metrics: dict[str, float] = {}
         self.number = number
         self.is_open = True
 
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Report named numbers, such as the accuracy of the global model on a local test set."""
+        """Report named numbers, such as the training loss.
+
+        They are recorded as "local/NAME", and cannot select the best model or stop the run. The
+        exception is a script without `evaluate=` whose model still holds the global weights: its
+        numbers count as scores of the global model.
+        """
         self._require_open("report")
-        self._metrics = _with_metrics(self._metrics, metrics)
+        self._run._scores.report(metrics)
 
     def send(self, samples: int | None = None) -> None:
         """Send the change of the model since the round began, and the model's buffers.
@@ -235,7 +265,7 @@ class Round:
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
         self._start = np.empty(0)
-        self._run._site.send("reply", *vectors, metrics=self._metrics, **fields)
+        self._run._site.send("reply", *vectors, metrics=self._run._scores.take(), **fields)
 
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
@@ -270,16 +300,6 @@ def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | No
         if not np.isfinite(values).all():
             return name
     return None
-
-
-def _with_metrics(earlier: dict[str, float], metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Add a user's metrics; raises ValueError if the server would reject them."""
-    merged = earlier | named_numbers(metrics)
-    check_metrics(merged)
-    for name in metrics:
-        if not np.isfinite(merged[name]):
-            logger.warning("comlad: the metric %r is %s, and is not reported", name, merged[name])
-    return merged
 
 
 def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:

@@ -1,0 +1,148 @@
+"""A script's metrics: the scores of the global model, and local metrics, which describe any other.
+
+Only a score may select the best model or stop a run. A number is a score if `evaluate=` returns it.
+Without `evaluate=`, a reported number is a score if the model still holds the global weights. The
+names of all other numbers get `LOCAL_PREFIX`.
+
+The ranks of a site need not all report, so nothing here communicates with another rank.
+"""
+
+import logging
+import math
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from comlad.errors import ConfigError
+from comlad.runs import LOCAL_PREFIX
+from comlad.tensors import is_torch, named_numbers, to_numpy
+from comlad.wire import check_metrics
+from comlad_device.script._side_effects import without_side_effects
+from comlad_device.script._tensors import ModelTensors
+
+logger = logging.getLogger("comlad")
+
+Evaluate = Callable[[Any], Mapping[str, Any]]
+
+
+class Scores:
+    """Collects the metrics that a script sends with its next reply.
+
+    Args:
+        model: The script's model.
+        keep_local: The patterns of the model's local tensors.
+        evaluate: The script's evaluation function, if it has one.
+
+    Raises:
+        ConfigError: `evaluate` is not a function.
+    """
+
+    def __init__(self, model: Any, keep_local: Iterable[str], evaluate: Evaluate | None) -> None:
+        if evaluate is not None and not callable(evaluate):
+            problem = f"evaluate must be a function, but is a {type(evaluate).__name__}"
+            fix = "pass the function without calling it, as in evaluate=evaluate"
+            raise ConfigError(f"{problem}; {fix}", key="evaluate", code="wrong-type")
+
+        self._model = model
+        self._keep_local = keep_local
+        self._evaluate = evaluate
+        self._metrics: dict[str, float] = {}
+        # The checksums of the global model as it was loaded; None if reports cannot be scores.
+        self._global_checksums: dict[str, int] | None = None
+        self._has_warned = False
+
+    @property
+    def has_function(self) -> bool:
+        """True if the script has passed `evaluate=`."""
+        return self._evaluate is not None
+
+    def evaluate(self, *, is_leader: bool) -> None:
+        """Call the evaluation function on the model, which must hold the global weights.
+
+        The caller must load the shared tensors again, because the function may have changed them.
+        Only the leader's result counts.
+        """
+        assert self._evaluate is not None
+        with without_side_effects(self._model, self._keep_local):
+            metrics = self._evaluate(self._model)
+        if is_leader:
+            self._add(named_numbers(metrics))
+
+    def loaded(self, *, is_global: bool) -> None:
+        """Record that comlad has loaded weights, and now hands the model to the script."""
+        self._global_checksums = None
+        if is_global and not self.has_function:
+            self._global_checksums = self._checksums()
+
+    def report(self, metrics: Mapping[str, Any]) -> None:
+        """Add numbers that the script has measured by itself."""
+        numbers = named_numbers(metrics)
+        check_metrics(numbers)
+        if self._holds_global_model():
+            self._add(numbers)
+            return
+
+        unlabeled = [name for name in numbers if not name.startswith(LOCAL_PREFIX)]
+        if unlabeled and not self.has_function and not self._has_warned:
+            self._warn_of_local(unlabeled[0])
+        self._add({_local_name(name): value for name, value in numbers.items()})
+
+    def take(self) -> dict[str, float]:
+        """Return the metrics since the last call."""
+        metrics = self._metrics
+        self._metrics = {}
+        return metrics
+
+    def _add(self, numbers: dict[str, float]) -> None:
+        """Add metrics; raises ValueError if the server would reject them."""
+        merged = self._metrics | numbers
+        check_metrics(merged)
+        for name, value in numbers.items():
+            if not math.isfinite(value):
+                logger.warning("comlad: the metric %r is %s, and is not reported", name, value)
+        self._metrics = merged
+
+    def _holds_global_model(self) -> bool:
+        if self._global_checksums is None:
+            return False
+        try:
+            return self._checksums() == self._global_checksums
+        except ConfigError:  # the script has removed the local tensors, for example
+            return False
+
+    def _checksums(self) -> dict[str, int]:
+        """The CRC-32 of each tensor that is not frozen, including buffers and local tensors."""
+        tensors = ModelTensors(self._model, self._keep_local)
+        return {
+            name: _checksum(tensor)
+            for name, tensor in tensors.by_name.items()
+            if name not in tensors.frozen
+        }
+
+    def _warn_of_local(self, name: str) -> None:
+        self._has_warned = True
+        if self._global_checksums is None:
+            reason = "with this run's error feedback, the model includes this site's unsent changes"
+        else:
+            reason = "the script has changed the model since it received the global weights"
+        logger.warning(
+            "comlad: %r is recorded as %r, and cannot select the best model or stop the run: %s; "
+            "to score the global model, use comlad.join(model, evaluate=function)",
+            name,
+            _local_name(name),
+            reason,
+        )
+
+
+def _local_name(name: str) -> str:
+    return LOCAL_PREFIX + name.removeprefix(LOCAL_PREFIX)
+
+
+def _checksum(tensor: Any) -> int:
+    if is_torch(tensor):
+        if hasattr(tensor, "to_local"):  # a sharded tensor
+            tensor = tensor.to_local()
+        tensor = tensor.detach().to_dense()
+    return zlib.crc32(np.ascontiguousarray(to_numpy(tensor)).tobytes())

@@ -1,0 +1,64 @@
+"""A script with `evaluate=`: linear regression, in which every site has different true weights.
+
+With the argument "report", it measures the model itself instead, before and after it trains.
+"""
+
+import sys
+from typing import Any
+
+import numpy as np
+
+import comlad
+
+Model = dict[str, Any]
+FEATURES = 32
+
+
+def new_model() -> Model:
+    return {"w": np.zeros(FEATURES), "running_mean": np.zeros(FEATURES)}
+
+
+def data_of(device: int) -> tuple[Any, Any]:
+    rng = np.random.default_rng(device)
+    features = rng.normal(size=(64, FEATURES))
+    return features, features @ rng.normal(1, size=FEATURES)
+
+
+def error_of(model: Model, device: int) -> float:
+    """The mean squared error at one site. It depends on the parameters and on the buffer."""
+    features, labels = data_of(device)
+    predictions = (features - model["running_mean"]) @ model["w"]
+    return float(np.mean((predictions - labels) ** 2))
+
+
+def train(model: Model, device: int) -> None:
+    features, labels = data_of(device)
+    for _ in range(10):
+        model["w"] -= 0.2 * features.T @ (features @ model["w"] - labels) / len(labels)
+    model["running_mean"] += 0.5 * (features.mean(axis=0) - model["running_mean"])
+
+
+def main(arguments: list[str]) -> None:
+    model = new_model()
+
+    def evaluate(model: Model) -> dict[str, float]:
+        error = error_of(model, run.device)
+        model["running_mean"] += 1  # as BatchNorm does in training mode
+        return {"mse": error}
+
+    reports = "report" in arguments
+    with comlad.join(model, evaluate=None if reports else evaluate) as run:
+        for round in run:
+            if reports:
+                round.report({"mse": error_of(model, run.device)})
+            train(model, run.device)
+            round.report({"trained_mse": error_of(model, run.device)})
+            round.send(samples=64)
+        np.savez(f"last-{run.device}.npz", **model)
+
+        train(model, run.device)  # personal fine-tuning
+        run.report({"mse": error_of(model, run.device)})
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
