@@ -19,8 +19,14 @@ from numpy.typing import NDArray
 from comlad.config import read_file
 from comlad.errors import ConfigError
 
-# This regular expression matches the names of normalization statistics in PyTorch, Keras and Flax.
-BUFFERS = r"running_(mean|var)|moving_(mean|variance)|batch_stats"
+# This regular expression matches the names of normalization statistics.
+BUFFERS = (
+    r"running_(mean|var)"  # PyTorch
+    r"|moving_(mean|variance)"  # Keras
+    r"|batch_stats"  # Flax Linen
+    r"|\b(mean|var)_ema\b"  # Haiku
+    r"|\w\W+(mean|var|variance)(\W+value)?\W*$"  # Flax NNX: the last component, as in "norm/mean"
+)
 # `save_tensors` stores its own metadata under this key of a safetensors file's metadata.
 _METADATA_KEY = "comlad"
 _KEEP_LOCAL_HINT = (
@@ -58,6 +64,7 @@ class Layout:
         dtype: The dtype of both vectors, "float32" or "float64".
         frozen: A checksum of the frozen tensors, which all devices should have in common. It is
             None if it is unknown.
+        half_precision: Whether the user's model stores most of its parameters in 16 bits.
     """
 
     parameters: Shapes
@@ -65,6 +72,7 @@ class Layout:
     integers: Mapping[str, str]
     dtype: str = "float32"
     frozen: int | None = None
+    half_precision: bool = False
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -83,7 +91,14 @@ class Layout:
 
             types = table["integers"]
             integers = {name: np.dtype(types[name]).name for name in buffers if name in types}
-            return cls(parameters, buffers, integers, dtype=table["dtype"], frozen=table["frozen"])
+            return cls(
+                parameters=parameters,
+                buffers=buffers,
+                integers=integers,
+                dtype=table["dtype"],
+                frozen=table["frozen"],
+                half_precision=bool(table.get("half_precision")),
+            )
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise ConfigError(f"the list of the model's tensors is malformed: {error}") from error
 
@@ -114,32 +129,35 @@ def flatten(shapes: Shapes, arrays: Mapping[str, Array], dtype: str) -> Array:
     return vector
 
 
-def is_buffer(name: str, array: Array, pattern: str = BUFFERS) -> bool:
+def is_buffer(name: str, array: Any, pattern: str = BUFFERS) -> bool:
     """Return True if a tensor is not floating-point, or if its name matches the pattern.
 
     `pattern` is a regular expression; an empty one matches nothing.
     """
-    if array.dtype.kind != "f":
+    if not is_floating(array):
         return True
     return bool(pattern) and re.search(pattern, name) is not None
 
 
 def save_tensors(
-    path: Path, arrays: Mapping[str, Array], buffers: Collection[str], frozen: int | None
+    path: Path, tensors: Mapping[str, Any], buffers: Collection[str], frozen: int | None
 ) -> None:
     """Write a safetensors file from which `read_tensors` can restore the `Layout`.
 
     Args:
         path: The file to write.
-        arrays: The parameters and the buffers by name.
-        buffers: The names of the arrays that are buffers.
+        tensors: The parameters and the buffers by name, as arrays or PyTorch tensors.
+        buffers: The names of the tensors that are buffers.
         frozen: The checksum of the frozen tensors, or None if it is unknown.
     """
     from safetensors.numpy import save
 
-    metadata = json.dumps({"buffers": sorted(buffers), "frozen": frozen})
-    contiguous = {name: np.array(array, order="C") for name, array in arrays.items()}
-    path.write_bytes(save(contiguous, {_METADATA_KEY: metadata}))
+    metadata: dict[str, Any] = {"buffers": sorted(buffers), "frozen": frozen}
+    half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
+    if half_precision:  # the file itself has float32 instead of bfloat16
+        metadata["half_precision"] = half_precision
+    arrays = {name: np.array(to_numpy(tensor), order="C") for name, tensor in tensors.items()}
+    path.write_bytes(save(arrays, {_METADATA_KEY: json.dumps(metadata)}))
 
 
 def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
@@ -168,7 +186,16 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
             message = f"tensor {name!r} has integers that {dtype} cannot hold; {_KEEP_LOCAL_HINT}"
             raise ConfigError(message, code="wrong-type")
 
-    layout = Layout(parameters, buffers, integers, dtype=dtype.name, frozen=metadata.get("frozen"))
+    half_precision = parameters.keys() & metadata["half_precision"]
+    half_precision_size = sum(arrays[name].size for name in half_precision)
+    layout = Layout(
+        parameters=parameters,
+        buffers=buffers,
+        integers=integers,
+        dtype=dtype.name,
+        frozen=metadata.get("frozen"),
+        half_precision=2 * half_precision_size > total_size(parameters),
+    )
     return layout, arrays
 
 
@@ -185,7 +212,10 @@ def _read_safetensors(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
     except SafetensorError as error:
         message = f"{path} is not a safetensors file ({error}); create it with comlad.save_initial"
         raise ConfigError(message, code="unreadable") from error
-    return arrays, json.loads(file_metadata.get(_METADATA_KEY, "{}"))
+
+    half_precision = [name for name, tensor in tensors if tensor["dtype"] in ("BF16", "F16")]
+    metadata = json.loads(file_metadata.get(_METADATA_KEY, "{}"))
+    return arrays, {"half_precision": half_precision} | metadata
 
 
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
@@ -206,10 +236,24 @@ def is_torch(value: object) -> bool:
     return hasattr(value, "new_tensor")
 
 
+def is_floating(tensor: Any) -> bool:
+    """Return True if a PyTorch tensor or a numpy array has a real floating-point type."""
+    if is_torch(tensor):
+        return bool(tensor.is_floating_point())
+    # The bfloat16 of JAX and Keras comes from ml_dtypes, and numpy does not know its kind.
+    return tensor.dtype.kind == "f" or "float" in tensor.dtype.name
+
+
+def is_half_precision(tensor: Any) -> bool:
+    """Return True if a PyTorch tensor or a numpy array holds floats of at most 16 bits."""
+    return is_floating(tensor) and bool(tensor.dtype.itemsize <= 2)
+
+
 def to_numpy(value: Any) -> Array:
-    """Convert a tensor or an array. Half-precision tensors become float32."""
+    """Convert a tensor or an array. Half-precision values become float32."""
     if not is_torch(value):
-        return np.asarray(value)
+        array = np.asarray(value)
+        return array.astype(np.float32) if is_half_precision(array) else array
     if value.is_floating_point() and value.element_size() < 4:
         value = value.float()  # numpy has no bfloat16
     return np.asarray(value.numpy(force=True))
@@ -269,6 +313,9 @@ def _decode_tensor(name: str, tensor: Mapping[str, Any]) -> Array:
     if kind == "BF16":  # a bfloat16 consists of the upper 16 bits of a float32
         array = (array.astype(np.uint32) << 16).view(np.float32)
     if not np.isfinite(array).all():
-        message = f"tensor {name!r} contains NaN or infinity; {_KEEP_LOCAL_HINT}"
+        message = (
+            f"tensor {name!r} contains NaN or infinity; if the first forward pass initializes it, "
+            f"run one before you save the model; {_KEEP_LOCAL_HINT}"
+        )
         raise ConfigError(message, code="not-finite")
     return array.reshape(tensor["shape"])

@@ -12,6 +12,7 @@ from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, total_size, views
+from comlad_device.script._guards import Guards
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
@@ -24,6 +25,7 @@ def join(
     *,
     evaluate: Evaluate | None = None,
     keep_local: Iterable[str] = (),
+    buffers: Iterable[str] | None = None,
     server: str | None = None,
     device: int | None = None,
     keys: str | os.PathLike[str] | None = None,
@@ -49,6 +51,9 @@ def join(
             model. A module is in evaluation mode during the call. Afterwards, comlad restores its
             modes, its tensors and the global random generators of Python, numpy and PyTorch.
         keep_local: Patterns such as "head.*" for the tensors that are neither sent nor overwritten.
+        buffers: For a dict, patterns such as "*/mean" for the arrays that are statistics rather
+            than trained parameters. They replace the default, which is the usual names of
+            normalization statistics. Integer arrays are always buffers.
         server: HOST:PORT (default: $COMLAD_SERVER).
         device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
         keys: The directory with this host's key and certificate (default: $COMLAD_KEYS).
@@ -60,7 +65,8 @@ def join(
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """
-    patterns = [keep_local] if isinstance(keep_local, str) else list(keep_local)
+    patterns = _as_list(keep_local)
+    buffer_patterns = None if buffers is None else _as_list(buffers)
     options = {
         "server": server,
         "device": None if device is None else str(device),
@@ -68,7 +74,11 @@ def join(
         "insecure": insecure,
         "connect_timeout": connect_timeout,
     }
-    return Run(model, patterns, options, evaluate=evaluate)
+    return Run(model, patterns, options, evaluate=evaluate, buffers=buffer_patterns)
+
+
+def _as_list(patterns: Iterable[str]) -> list[str]:
+    return [patterns] if isinstance(patterns, str) else list(patterns)
 
 
 class Run:
@@ -88,14 +98,16 @@ class Run:
         options: Mapping[str, Any],
         *,
         evaluate: Evaluate | None = None,
+        buffers: list[str] | None = None,
     ) -> None:
         self._model = model
         self._keep_local = keep_local
+        self._buffer_patterns = buffers
         self._round: Round | None = None
         self._has_final_model = False
         self._scores = Scores(model, keep_local, evaluate)
         self._samples: int | None = None
-        tensors = ModelTensors(model, keep_local)
+        tensors = ModelTensors(model, keep_local, buffers)
 
         self._site = Site()
         self._cleanup = ExitStack()
@@ -109,6 +121,7 @@ class Run:
             self.seed: int = welcome["seed"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
+            self._guards = Guards(self._site, self._layout)
             self._send_ready(tensors)
         except BaseException as error:
             self._close(error)
@@ -155,6 +168,7 @@ class Run:
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
         start = self._site.read_into(tensors, self._layout.parameters, weights)
+        self._guards.begin_round(tensors)
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
@@ -195,7 +209,7 @@ class Run:
 
     def _tensors(self) -> ModelTensors:
         """Look up the model's tensors and check them again, since the script may change them."""
-        tensors = ModelTensors(self._model, self._keep_local)
+        tensors = ModelTensors(self._model, self._keep_local, self._buffer_patterns)
         tensors.check(self._layout)
         return tensors
 
@@ -251,8 +265,8 @@ class Round:
         if name is not None:
             self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
             return
-        if run._site.is_leader and not change.any():
-            self._warn("no parameter has changed; train the model that you passed to comlad.join")
+        for warning in run._guards.warnings(tensors, self._start, change):
+            self._warn(warning)
         self._reply(change, buffers, samples=count)
 
     def skip(self, reason: str = "") -> None:

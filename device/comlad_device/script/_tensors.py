@@ -7,16 +7,25 @@ imported here.
 
 import sys
 import zlib
-from collections.abc import Iterable, Mapping, MutableMapping
-from fnmatch import fnmatchcase
+from collections.abc import Iterable, Iterator
 from os import PathLike
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from comlad.errors import ConfigError
-from comlad.tensors import Array, Layout, Shapes, is_buffer, is_torch, save_tensors, to_numpy, views
+from comlad.tensors import (
+    Array,
+    Layout,
+    Shapes,
+    is_floating,
+    is_torch,
+    save_tensors,
+    to_numpy,
+    views,
+)
+from comlad_device.script._classification import classify, matching_names
 
 _RECREATE_HINT = (
     "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
@@ -24,7 +33,13 @@ _RECREATE_HINT = (
 _CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
 
 
-def save_initial(model: Any, path: str | PathLike[str], *, keep_local: Iterable[str] = ()) -> None:
+def save_initial(
+    model: Any,
+    path: str | PathLike[str],
+    *,
+    keep_local: Iterable[str] = (),
+    buffers: Iterable[str] | None = None,
+) -> None:
     """Write the initial model for `[problem] kind = "external"` as a safetensors file.
 
     The file contains the tensors that devices send to the server, and records which of them are
@@ -35,21 +50,15 @@ def save_initial(model: Any, path: str | PathLike[str], *, keep_local: Iterable[
         path: The file to write.
         keep_local: Patterns such as "head.*" for the names of the tensors that stay on each device.
             Pass the same patterns to `comlad.join`.
+        buffers: For a dict, patterns for the names of its buffers, as in `comlad.join`.
 
     Raises:
         ConfigError: The model has an unsupported type, or a pattern matches no tensor.
     """
-    tensors = ModelTensors(model, keep_local)
+    tensors = ModelTensors(model, keep_local, buffers)
     first_names = [names[0] for names in tensors.sent_names]
-    arrays = {name: to_numpy(tensors.by_name[name]) for name in first_names}
-    buffers = tensors.buffers & arrays.keys()
-    save_tensors(Path(path), arrays, buffers, tensors.frozen_checksum())
-
-
-class _ClassifiedTensors(NamedTuple):
-    by_name: dict[str, Any]
-    buffer_names: set[str]
-    frozen_names: set[str]
+    sent = {name: tensors.by_name[name] for name in first_names}
+    save_tensors(Path(path), sent, tensors.buffers & sent.keys(), tensors.frozen_checksum())
 
 
 class ModelTensors:
@@ -63,9 +72,11 @@ class ModelTensors:
         sent_names: One list of names per tensor that is sent. A tied tensor has several names.
     """
 
-    def __init__(self, model: Any, keep_local: Iterable[str]) -> None:
+    def __init__(
+        self, model: Any, keep_local: Iterable[str], buffers: Iterable[str] | None = None
+    ) -> None:
         self._model = model
-        classified = _classify(model)
+        classified = classify(model, buffers)
         self.by_name = classified.by_name
         self.buffers = classified.buffer_names
         self.frozen = classified.frozen_names
@@ -74,7 +85,7 @@ class ModelTensors:
         for name, tensor in self.by_name.items():
             names_by_tensor.setdefault(id(tensor), []).append(name)
 
-        matched = _matching_names(list(self.by_name), keep_local)
+        matched = matching_names(list(self.by_name), keep_local, argument="keep_local")
         self.local: set[str] = set()
         self.sent_names: list[list[str]] = []
         for names in names_by_tensor.values():
@@ -102,7 +113,9 @@ class ModelTensors:
             kind = "a buffer" if names[0] in self.buffers else "a parameter"
             server_kind = "a buffer" if name in layout.buffers else "a parameter"
             if kind != server_kind:
-                raise _mismatch_error(f"{name!r} is {kind} here, but {server_kind} on the server")
+                problem = f"{name!r} is {kind} here, but {server_kind} on the server"
+                fix = f"{_RECREATE_HINT}; for a dict, pass the same buffers= to both functions"
+                raise _mismatch_error(problem, fix)
 
     def _check_server_tensors(self, shapes: Shapes) -> None:
         for name, server_shape in shapes.items():
@@ -135,14 +148,16 @@ class ModelTensors:
             if name in self.local:
                 continue
             tensor = self.by_name[name]
-            is_float = tensor.is_floating_point() if is_torch(tensor) else tensor.dtype.kind == "f"
             # A cast would truncate. `asarray` is needed because `rint` turns 0-d arrays to scalars.
-            values = view if is_float else np.asarray(np.rint(view))
+            values = view if is_floating(tensor) else np.asarray(np.rint(view))
 
             if is_torch(tensor):
                 tensor.detach().copy_(sys.modules["torch"].from_numpy(values))
             elif self._can_write_in_place(name):
                 tensor[...] = values
+            elif hasattr(self._model[name], "assign"):  # a variable of Keras or TensorFlow
+                self.by_name[name] = values.astype(tensor.dtype)
+                self._model[name].assign(self.by_name[name])
             else:  # for example, a JAX array
                 replacement = values.astype(tensor.dtype)
                 self._model[name] = replacement
@@ -175,92 +190,36 @@ class ModelTensors:
 
         checksum = 0
         for name in names:
-            leading_values = to_numpy(self.by_name[name].reshape(-1)[:_CHECKED_VALUES])
-            checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
+            for part in plain_parts(self.by_name[name]):
+                leading_values = to_numpy(part.reshape(-1)[:_CHECKED_VALUES])
+                checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
         return checksum
 
 
-def _classify(model: Any) -> _ClassifiedTensors:
-    """Collect a model's tensors, and identify its buffers and frozen parameters."""
-    if isinstance(model, MutableMapping):
-        return _classify_dict(model)
-    if not hasattr(model, "named_parameters"):
-        type_name = type(model).__name__
-        message = f"model must be a PyTorch module or a dict of numpy arrays, but is a {type_name}"
-        raise ConfigError(message, key="model", code="wrong-type")
+def plain_parts(tensor: Any) -> Iterator[Any]:
+    """Yield the ordinary real-valued PyTorch tensors that store a tensor's values.
 
-    tensors = _tensors_by_name(model.state_dict(keep_vars=True).items())
-    parameters = _tensors_by_name(model.named_parameters(remove_duplicate=False))
-    buffers = tensors.keys() - parameters.keys()
-    saved_parameters = tensors.keys() & parameters.keys()
-    frozen = {name for name in saved_parameters if not parameters[name].requires_grad}
-    for name, tensor in tensors.items():
-        if name not in frozen and tensor.is_complex():
-            raise _dtype_error(name, tensor)
-    return _ClassifiedTensors(tensors, buffer_names=buffers, frozen_names=frozen)
-
-
-def _classify_dict(model: Mapping[str, Any]) -> _ClassifiedTensors:
-    tensors = {name: _to_real_tensor(name, value) for name, value in model.items()}
-    buffers = set()
-    for name, tensor in tensors.items():
-        dtype_sample = _empty_numpy(tensor)  # `is_buffer` needs only the name and the dtype
-        if is_buffer(name, dtype_sample):
-            buffers.add(name)
-    return _ClassifiedTensors(tensors, buffer_names=buffers, frozen_names=set())
-
-
-def _tensors_by_name(entries: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Keep the entries that are tensors, without the prefix that torch.compile adds to names."""
-    return {name.replace("_orig_mod.", ""): value for name, value in entries if is_torch(value)}
-
-
-def _empty_numpy(tensor: Any) -> Array:
-    """An empty array with the tensor's numpy dtype; copies nothing from an accelerator."""
-    return to_numpy(tensor.reshape(-1)[:0])
-
-
-def _to_real_tensor(name: object, value: Any) -> Any:
-    """Convert an entry of a dict model to numpy, unless it is a PyTorch tensor.
-
-    Raises:
-        ConfigError: The name is not a string, or the value is nested or not real-valued.
+    A subclass, such as a quantized weight of torchao, may support few operations itself. It lists
+    its inner tensors through the protocol that `torch.compile` also uses.
     """
-    if not isinstance(name, str) or isinstance(value, Mapping | list | tuple):
-        fix = 'flatten it, for example to {"layer1.weight": array, "layer1.bias": array}'
-        message = f"the model must map names to arrays, but {name!r} does not; {fix}"
-        raise ConfigError(message, key="model", code="wrong-type")
-    array = value if is_torch(value) else np.asarray(value)
-    if _empty_numpy(array).dtype.kind not in "fiub":  # float, integer, unsigned or boolean
-        raise _dtype_error(name, array)
-    return array
+    if hasattr(tensor, "__tensor_flatten__"):
+        attributes, _ = tensor.__tensor_flatten__()
+        for attribute in attributes:
+            inner = getattr(tensor, attribute)
+            if is_torch(inner):
+                yield from plain_parts(inner)
+        return
 
-
-def _matching_names(names: list[str], patterns: Iterable[str]) -> set[str]:
-    """Return the names that match any of the patterns.
-
-    Raises:
-        ConfigError: A pattern matches nothing. A misspelled pattern would otherwise send a tensor
-            that was meant to stay private.
-    """
-    if isinstance(patterns, str):
-        patterns = [patterns]
-
-    matched: set[str] = set()
-    for pattern in patterns:
-        matches = {name for name in names if fnmatchcase(name, pattern)}
-        if not matches:
-            example_names = names if len(names) <= 3 else [names[0], names[-2], names[-1]]
-            examples = ", ".join(repr(name) for name in example_names)
-            message = f"keep_local: {pattern!r} matches no tensor; the names include {examples}"
-            raise ConfigError(message, key="keep_local", code="unknown-name")
-        matched |= matches
-    return matched
-
-
-def _dtype_error(name: str, tensor: Any) -> ConfigError:
-    message = f"tensor {name!r} has the type {tensor.dtype}, but must hold real numbers"
-    return ConfigError(message, key="model", code="wrong-type")
+    torch = sys.modules["torch"]
+    part = tensor.detach()
+    if part.is_quantized:
+        yield part.int_repr()
+    elif part.layout != torch.strided:  # a sparse tensor
+        yield from plain_parts(part.to_sparse_coo().coalesce().values())
+    elif part.is_complex():
+        yield torch.view_as_real(part)
+    elif not part.is_meta:  # an offloaded weight has no values here
+        yield part
 
 
 def _mismatch_error(problem: str, fix: str = _RECREATE_HINT) -> ConfigError:

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import ml_dtypes
 import numpy as np
 import pytest
 from expected_errors import raises
@@ -31,6 +32,64 @@ def test_separates_parameters_from_statistics_and_counters(tmp_path: Path) -> No
     assert layout.buffers == {"norm/moving_variance": (3,), "steps": ()}
     assert (layout.integers, layout.dtype) == ({"steps": "int64"}, "float32")
     assert Layout.from_json(layout.to_json()) == layout
+
+
+@pytest.mark.parametrize(
+    "name", ["norm/mean", "norm.var.value", "['norm']['var'].value", "norm/~/mean_ema/average"]
+)
+def test_recognizes_statistics_by_name(name: str) -> None:
+    assert ModelTensors(arrays() | {name: np.ones(3)}, []).buffers == {name}
+
+
+@pytest.mark.parametrize("name", ["mean", "encoder/mean/kernel", "encoder/log_var", "a/variable"])
+def test_does_not_mistake_a_parameter_for_a_statistic(name: str) -> None:
+    assert not ModelTensors(arrays() | {name: np.ones(3)}, []).buffers
+
+
+def test_explicit_buffers_replace_the_default_names(tmp_path: Path) -> None:
+    model = arrays() | {"prior/mean": np.ones(3), "norm/scale": np.ones(3), "steps": np.array(7)}
+    comlad.save_initial(model, tmp_path / "initial", buffers=["norm/*"])
+    layout = read_tensors(tmp_path / "initial")[0]
+
+    assert [*layout.buffers] == ["norm/scale", "steps"]
+    ModelTensors(model, [], ["norm/*"]).check(layout)
+    with raises("mismatch") as caught:
+        ModelTensors(model, []).check(layout)
+    assert "the same buffers=" in str(caught.value)
+    with raises("unknown-name", "buffers"):
+        ModelTensors(model, [], ["norms/*"])
+
+
+def test_round_trips_a_read_only_bfloat16_array_as_jax_has(tmp_path: Path) -> None:
+    model = {"w": np.array([1.5, -3], ml_dtypes.bfloat16)}
+    model["w"].flags.writeable = False
+    layout = layout_of(model, tmp_path)
+    tensors = ModelTensors(model, [])
+
+    tensors.load(layout.parameters, np.array([0.2501, 7], np.float32))
+
+    assert (layout.dtype, layout.half_precision) == ("float32", True)
+    assert model["w"].dtype == ml_dtypes.bfloat16
+    assert tensors.read_into(layout.parameters, np.zeros(2)).tolist() == [0.25, 7]
+
+
+def test_assigns_to_a_variable_as_keras_has_instead_of_replacing_it(tmp_path: Path) -> None:
+    class Variable:
+        values = np.ones(2, np.float32)
+
+        def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
+            return self.values.copy()
+
+        def assign(self, values: Any) -> None:
+            self.values = values
+
+    variable = Variable()
+    model = {"kernel": variable}
+
+    ModelTensors(model, []).load(layout_of(model, tmp_path).parameters, np.array([2.0, 3.0]))
+
+    assert model["kernel"] is variable
+    assert variable.values.tolist() == [2, 3]
 
 
 def test_loads_in_place_or_replaces_a_read_only_array(tmp_path: Path) -> None:
@@ -124,6 +183,51 @@ class TestPyTorch:
         statistics = ["1.num_batches_tracked", "1.running_mean", "1.running_var"]
         assert [*layout.buffers] == [*statistics, "average"]
 
+    def test_activation_checkpointing_changes_nothing(self, model: Any, tmp_path: Path) -> None:
+        from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+        layout = layout_of(model, tmp_path)
+        unwrapped_file = (tmp_path / "initial").read_bytes()
+        for index in range(len(model)):
+            model[index] = checkpoint_wrapper(model[index])
+
+        assert layout_of(model, tmp_path) == layout
+        assert (tmp_path / "initial").read_bytes() == unwrapped_file
+        ModelTensors(model, []).load(layout.parameters, np.full(21, 2, np.float32))
+        assert model[0].bias.tolist() == [2, 2, 2]
+
+    def test_sees_through_a_wrapper_that_renames_and_detaches(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        wrapper = pytest.importorskip("torch").nn.ModuleDict({"inner": model})
+        wrapper.state_dict = lambda **_: model.state_dict()
+
+        assert layout_of(wrapper, tmp_path) == layout_of(model, tmp_path)
+
+    def test_refuses_a_wrapper_that_returns_renamed_copies(self, model: Any) -> None:
+        wrapper = pytest.importorskip("torch").nn.ModuleDict({"inner": model})
+        wrapper.state_dict = lambda **_: {x: y.clone() for x, y in model.state_dict().items()}
+
+        with raises("missing", "model"):
+            ModelTensors(wrapper, [])
+
+    def test_refuses_buffer_patterns_for_a_module(self, model: Any) -> None:
+        with raises("conflict", "buffers"):
+            ModelTensors(model, [], ["average"])
+
+    def test_checks_a_quantized_frozen_weight_through_its_inner_tensors(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        from quantized_weights import quantize
+
+        quantize(model[3])
+        layout = layout_of(model, tmp_path)
+        same = ModelTensors(model, []).frozen_checksum()
+        model[3].weight.integers[0, 0] += 1
+
+        assert "3.weight" not in {*layout.parameters, *layout.buffers}
+        assert same == layout.frozen != ModelTensors(model, []).frozen_checksum()
+
     def test_keeps_a_tensor_local_under_all_its_names(self, model: Any, tmp_path: Path) -> None:
         assert "0.weight" not in layout_of(model, tmp_path, ["2.*"]).parameters
 
@@ -152,6 +256,7 @@ class TestPyTorch:
         layout, saved = read_tensors(tmp_path / "initial")
 
         assert flatten(layout.parameters, saved, layout.dtype).tolist() == [1.5, -3]
+        assert layout.half_precision
 
     def test_refuses_a_file_that_counts_tied_weights_twice(
         self, model: Any, tmp_path: Path

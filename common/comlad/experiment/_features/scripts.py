@@ -1,16 +1,17 @@
 """Set up [problem] kind = "external": the devices' own training scripts compute the updates."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.compression import Buffer
+from comlad.compression import Buffer, Identity
 from comlad.coordinator import Coordinator, events
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment._loaded import Feature, Hooks, HookStates
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
+from comlad.problems import ExternalObjective
 from comlad.rounds import RoundHook, ServerState
 
 
@@ -22,6 +23,24 @@ class TrainingScripts(Feature):
                 '["python", "train.py"], or start comlad-server and the scripts yourself'
             )
             raise ConfigError(message, key="devices.command", code="missing")
+
+    def describe(self) -> Iterator[str]:
+        """Mention the 16-bit settings if a half-precision model travels in 32 bits."""
+        if not cast("ExternalObjective", self.run.objective).layout.half_precision:
+            return
+
+        compressor = self.experiment.compressor
+        downlink = self.experiment.downlink
+        savings = []
+        if isinstance(compressor, Identity) and compressor.dtype in (None, "float32"):
+            savings.append('compressor.dtype = "bfloat16" halves the uploads')
+        if downlink.bits == 32:
+            savings.append("downlink.bits = 16 halves the downloads")
+        elif downlink.bits is None and downlink.dtype != "float16":
+            savings.append('downlink.dtype = "float16" halves the downloads')
+        if savings:
+            advice = ", and ".join(savings)
+            yield f"traffic: the model has 16-bit weights, but travels as float32; {advice}"
 
     def adapt(self, method: Method) -> Method:
         is_weighted = weights_by_samples(self.experiment.problem)
