@@ -51,8 +51,6 @@ __all__ = ["FinishedRun", "FinishedStudy", "run", "study"]
 
 logger = logging.getLogger(__name__)
 
-_CHECKPOINT_EVERY = 50  # the default of `comlad run`
-
 
 @contextmanager
 def _without_error_chain() -> Iterator[None]:
@@ -119,7 +117,7 @@ def run(
         engine=engine,
         data=data,
         report=report,
-        checkpoint_every=0 if out is None else _CHECKPOINT_EVERY,
+        checkpoint_every=0 if out is None else None,
         resume=resume,
         overwrite=overwrite,
     )

@@ -122,7 +122,13 @@ COMMANDS = (
         flag("--overwrite", "replace the results in --out"),
         flag("--resume", "resume the run in --out from its last checkpoint, if it has one"),
         option("--resume-from", "FILE", "resume from this checkpoint", type=Path),
-        option("--checkpoint-every", "K", "rounds between checkpoints", type=int, default=50),
+        option(
+            "--checkpoint-every",
+            "K",
+            "also write a checkpoint every K rounds, however slow that is (default: every minute "
+            "and every 50 rounds, within 5%% of the run's time)",
+            type=int,
+        ),
         option(
             "--replay",
             "ROUNDS.jsonl",

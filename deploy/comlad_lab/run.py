@@ -30,6 +30,7 @@ from comlad_server.checkpoints import (
 )
 from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, finished_summary
+from comlad_server.restarts import Restart
 from comlad_server.result_files import Results, versions
 
 logger = logging.getLogger(__name__)
@@ -50,7 +51,8 @@ class RunSettings:
         per_process: The number of devices that one process runs.
         data: The devices' local data, such as "hospital-{device}.csv".
         report: Whether honest devices hold out part of `data` and report metrics on it.
-        checkpoint_every: The number of rounds between checkpoints; 0 disables them.
+        checkpoint_every: The largest number of rounds between checkpoints. None selects the default
+            schedule, and 0 disables checkpoints.
         resume: Whether to continue from a checkpoint.
         resume_from: The checkpoint to continue from (default: the latest one).
         overwrite: Whether to replace existing results.
@@ -64,7 +66,7 @@ class RunSettings:
     per_process: int = 1
     data: str | None = None
     report: bool = False
-    checkpoint_every: int = 0
+    checkpoint_every: int | None = 0
     resume: bool = False
     resume_from: Path | None = None
     overwrite: bool = False
@@ -149,7 +151,9 @@ def run_prepared(
 def _run_networked(
     prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch
 ) -> dict[str, Any]:
-    options = [f"--checkpoint-every={settings.checkpoint_every}"]
+    options = []
+    if settings.checkpoint_every is not None:
+        options.append(f"--checkpoint-every={settings.checkpoint_every}")
     if settings.resume:
         options.append("--resume")
     if settings.overwrite:
@@ -165,8 +169,11 @@ def _run_networked(
     dashboard_stack = ExitStack()
 
     def observe(event: dict[str, Any]) -> None:
-        if event["event"] == "resumed" and not (directory / DEVICE_STATES).exists():
-            _warn_of_lost_states(prepared, event["round"])
+        if event["event"] == "resumed":
+            if not logger.isEnabledFor(logging.INFO):  # otherwise the server's own log is shown
+                Restart.from_event(event).log()
+            if not (directory / DEVICE_STATES).exists():
+                _warn_of_lost_states(prepared, event["round"])
         watch(event)
         if event["event"] == "listening" and settings.dashboard and is_emulated:
             _serve_dashboard(dashboard_stack, directory, watch)
@@ -177,7 +184,7 @@ def _run_networked(
         settings.per_process,
         observe,
         server_options=options,
-        state=directory.absolute() / DEVICE_STATES if settings.checkpoint_every else None,
+        state=directory.absolute() / DEVICE_STATES if settings.checkpoint_every != 0 else None,
         keys=settings.keys,
         strict=settings.strict,
     )
@@ -241,11 +248,12 @@ def run_inprocess(
     Raises:
         RoundError: A round failed, for example because the model diverged.
     """
-    checkpoints = None
-    if settings.checkpoint_every:
-        every = settings.checkpoint_every
-        checkpoints = Checkpoints(results.directory, prepared, every, results.rounds)
+    every = settings.checkpoint_every
+    checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
     resumed = results.resumed
+    if results.restart is not None:
+        results.restart.log()
+        watch(results.restart.event())
 
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(
@@ -263,21 +271,11 @@ def run_inprocess(
             is_between_rounds = (
                 session.is_resumable and simulation.recorded_round_count == results.rounds
             )
-            if checkpoints is None or not is_between_rounds:
-                return
-            if not checkpoints.due(results.rounds, at_the_end):
-                return
-
-            totals = {"seconds": time.perf_counter() - started}
-            omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
-            snapshot = session.snapshot() if omits_devices else simulation.snapshot()
-            try:
-                results.sync()
-                checkpoints.save(
-                    Checkpoint(snapshot, results.rounds_bytes(), totals, run=results.run)
-                )
-            except OSError as error:
-                logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
+            if is_between_rounds and checkpoints.due(results.rounds, at_the_end):
+                seconds = time.perf_counter() - started
+                _save_checkpoint(prepared, simulation, results, checkpoints, seconds=seconds)
+            for warning in checkpoints.take_warnings():
+                logger.warning("%s", warning)
 
         try:
             while not session.is_over:
@@ -300,12 +298,35 @@ def run_inprocess(
         finally:
             save_checkpoint(at_the_end=True)
             summary = session.summary("inprocess", time.perf_counter() - started, versions())
+            summary |= checkpoints.summary()
+            if results.totals.restarts:
+                summary["resumed"] = results.totals.restarts
             summary |= results.run.to_table()
             results.finish_run(prepared, session, summary)
 
     if session.failure is not None:
         raise session.failure
     return summary
+
+
+def _save_checkpoint(
+    prepared: PreparedRun,
+    simulation: Simulation,
+    results: Results,
+    checkpoints: Checkpoints,
+    *,
+    seconds: float,
+) -> None:
+    """Write a checkpoint of a run that has lasted `seconds` so far, or log why that failed."""
+    session = simulation.session
+    omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
+    snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+    totals = {"seconds": seconds, "resumed": results.totals.restarts}
+    checkpoint = Checkpoint(snapshot, results.rounds_bytes(), totals, run=results.run)
+    try:
+        checkpoints.save(checkpoint, results.sync)
+    except OSError as error:
+        logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
 
 
 def _publish_round(
@@ -356,7 +377,7 @@ def _warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
         lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
     if experiment.devices.byzantine_count and attackers_have_state(experiment):
         lost.append("[attack]")
-    if not lost or round >= experiment.rounds:
+    if not lost or not 0 < round < experiment.rounds:
         return
 
     if _has_large_states(prepared):

@@ -97,7 +97,7 @@ def _check_options(settings: RunSettings, replay: Path | None) -> None:
     per_process = settings.per_process
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     every = settings.checkpoint_every
-    require(every >= 1, "--checkpoint-every", every, "must be at least 1")
+    require(every is None or every >= 1, "--checkpoint-every", every, "must be at least 1")
 
     if replay and settings.engine != "inprocess":
         raise ConfigError("--replay requires --engine inprocess", key="--replay", code="conflict")

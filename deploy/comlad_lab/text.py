@@ -7,6 +7,7 @@ from typing import Any
 from comlad.config import format_ids
 from comlad.privacy import describe_guarantee
 from comlad.runs import describe_audits, describe_metrics, printable, readable_bytes
+from comlad_server.restarts import Restart
 
 _MAX_RECALLS = 10
 _MAX_STRAGGLERS = 4
@@ -135,6 +136,10 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "hosts", [text]
     if parts := summary.get("network", {}).get("round_seconds"):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
+    restarts = [Restart.from_event(entry) for entry in summary.get("resumed", ())]
+    yield "resumed", [f"repeated {each.repeated_rounds()}" for each in restarts if each.again]
+    if interval_s := summary.get("checkpoint_interval_s"):
+        yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
     if lost := summary.get("lost_states"):
         yield "restart", [f"{len(lost)} of the devices lost their estimator state"]
 

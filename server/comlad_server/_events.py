@@ -28,6 +28,7 @@ from comlad.runs import (
     printable,
     site_metrics,
 )
+from comlad_server.restarts import Restart
 
 logger = logging.getLogger("comlad_server")
 
@@ -74,7 +75,6 @@ _METRIC_DIGITS = 6
 # several of these dicts, the later dict overrides the earlier one.
 _INFO_TEMPLATES = _STDOUT_TEMPLATES | {
     "metrics": "metrics on http://{address}/metrics",
-    "resumed": "resuming at round {round} from {file}",
     "started": "starting at round {round}",
     "arithmetic_match": "{devices}: floating-point results match the server's",
     "ready": "{devices} ready",
@@ -238,6 +238,8 @@ class EventLog:
                 pass
             case "round":
                 self._log_round(event["record"])
+            case "resumed":
+                Restart.from_event(event).log()
             case "stray":
                 self._log_stray(event)
             case "stranger":

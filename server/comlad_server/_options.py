@@ -24,7 +24,7 @@ class ServerOptions:
     listen: str
     out: Path
     count_link: bool = False
-    checkpoint_every: int = 0
+    checkpoint_every: int | None = 0  # None for the default schedule
     resume: bool = False
     resume_from: Path | None = None
     keys: Path | None = None
@@ -44,7 +44,8 @@ class ServerOptions:
         check_keepalive(self.keepalive_s, self.max_outage_s)
         every = self.checkpoint_every
         table_s = self.table_s
-        require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
+        if every is not None:
+            require(every >= 0, "--checkpoint-every", every, "must be positive, or 0 for none")
         if self.stay_s is not None:
             require(0 <= self.stay_s < math.inf, "--stay", self.stay_s, "must be at least 0")
         if self.dashboard_public and self.dashboard is None:
@@ -104,9 +105,9 @@ def option_parser() -> ArgumentParser:
     parser.add_argument(
         "--checkpoint-every",
         type=int,
-        default=50,
         metavar="K",
-        help="rounds between checkpoints; 0 disables them (default: %(default)s)",
+        help="also write a checkpoint every K rounds, however slow that is; 0 disables all "
+        "checkpoints (default: every minute and every 50 rounds, within 5%% of the run's time)",
     )
     parser.add_argument(
         "--spool",

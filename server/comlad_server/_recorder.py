@@ -110,6 +110,14 @@ class Recorder:
     def is_run_over(self) -> bool:
         return self._session.is_over
 
+    def save_while_waiting(self) -> None:
+        """Write a checkpoint if time alone has made one due."""
+        # Devices keep their states of only the last two rounds, unless a checkpoint is announced.
+        # During a long evaluation, the recorded rounds can lag further behind.
+        unrecorded_count = self._session.state.round - self._results.rounds
+        if unrecorded_count <= 1:
+            self._save_if_due()
+
     def save_after_resume(self) -> None:
         """Rewrite the checkpoint of a resumed run, so that its new totals survive another crash."""
         self._save_if_due(at_the_end=True)
@@ -161,7 +169,10 @@ class Recorder:
             return
         results = self._results
         connections = self._connections
-        if not self._session.is_resumable or not self._checkpoints.due(results.rounds, at_the_end):
+        if not self._session.is_resumable:
+            return
+        if not self._checkpoints.due(results.rounds, at_the_end):
+            connections.warn(self._checkpoints.take_warnings())
             return
 
         snapshot = self._session.snapshot()
@@ -181,9 +192,7 @@ class Recorder:
         started = time.perf_counter()
         rounds = checkpoint.snapshot.round
         try:
-            # A checkpoint refers to the rounds before it, which must be on the disk first.
-            await asyncio.to_thread(self._results.sync)
-            path = await asyncio.to_thread(self._checkpoints.save, checkpoint)
+            path = await asyncio.to_thread(self._checkpoints.save, checkpoint, self._results.sync)
         except OSError as error:  # the run continues; the previous checkpoint is still there
             event = {"event": "no_checkpoint", "round": rounds, "reason": str(error)}
         else:

@@ -103,14 +103,9 @@ class TrainingRun:
 
     def _announce_resumption(self) -> None:
         connections = self.connections
-        resumed = self._results.resumed
-        if resumed is not None:
-            connections.emit(
-                "resumed",
-                round=resumed.snapshot.round,
-                file=str(resumed.path),
-                again=self._results.repeated_rounds,
-            )
+        restart = self._results.restart
+        if restart is not None:
+            connections.observe(restart.event())
         unfinished_traffic = connections.totals.unfinished.bytes_to_json()
         if unfinished_traffic:
             connections.emit("unfinished", traffic=unfinished_traffic)
@@ -288,6 +283,7 @@ class TrainingRun:
         summary["transport"] = transport
         summary |= self._results.run.to_table()
         summary |= totals.summary()
+        summary |= self._checkpoints.summary()
         summary |= connections.final.summary()
         for hook in connections.hooks:
             summary |= hook.summary()

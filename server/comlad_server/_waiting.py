@@ -46,6 +46,7 @@ class Waiter:
             if self._recorder.is_run_over:
                 return False
             if time.monotonic() >= next_measurement:
+                self._recorder.save_while_waiting()
                 self._connections.dispatcher.measure_progress()
                 next_measurement = time.monotonic() + interval_s
         return True

@@ -1,10 +1,11 @@
 """Write checkpoints, and find the one from which a run can resume."""
 
 import json
+import math
 import re
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,6 +36,8 @@ from comlad_server.checkpoint_files import (
     remove_checkpoint,
     write_checkpoint,
 )
+from comlad_server.checkpoint_schedule import CheckpointSchedule
+from comlad_server.restarts import Restart
 from comlad_server.run_file import RunInfo
 
 _KEPT_CHECKPOINTS = 2
@@ -46,7 +49,7 @@ class Checkpoint:
 
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
-    # The server's totals (see `ServerTotals.to_table`). An in-process run stores only "seconds".
+    # The server's totals (see `ServerTotals.to_table`). An in-process run has no "traffic".
     totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None  # the file that it was read from
     run: RunInfo | None = None
@@ -60,7 +63,7 @@ class ServerTotals:
         self.unfinished = Totals(devices)  # the bytes of rounds that have no record
         self._earlier_setup: Mapping[str, Mapping[str, int | None]] = {}
         self.strangers = 0  # peers that were rejected before they joined
-        self._restarts: list[Mapping[str, int]] = []
+        self.restarts: list[Mapping[str, int]] = []
         self._seconds_before = 0.0
         self._started_at: float | None = None
 
@@ -79,35 +82,35 @@ class ServerTotals:
             "seconds": self.seconds,
             "traffic": self._traffic(),
             "strangers": self.strangers,
-            "resumed": list(self._restarts),
+            "resumed": list(self.restarts),
         }
 
-    def restore(self, resumed: Checkpoint | None, again: int, summary: Mapping[str, Any]) -> None:
+    def restore(self, resumed: Checkpoint | None, summary: Mapping[str, Any]) -> None:
         """Continue counting after a restart.
 
         Args:
             resumed: The checkpoint that the run resumes from, if any.
-            again: The number of rounds that were recorded after the checkpoint, and are repeated.
             summary: The summary.json from before the restart, or empty if there is none. Its byte
                 counts are preferred, because they are newer than those of the checkpoint.
         """
         table = {} if resumed is None else resumed.totals
         self._seconds_before = table.get("seconds", 0.0)
         self.strangers = table.get("strangers", 0)
-        if resumed is not None:
-            restart = {"round": resumed.snapshot.round, "again": again}
-            self._restarts = [*table.get("resumed", ()), restart]
+        self.restarts = list(table.get("resumed", ()))
 
         traffic = summary or table.get("traffic", {})
         self._earlier_setup = traffic.get("setup", {})
         if "unfinished" in traffic:
             self.unfinished.add_bytes(traffic["unfinished"])
 
+    def add_restart(self, restart: Restart) -> None:
+        self.restarts.append(restart.to_table())
+
     def summary(self) -> dict[str, Any]:
         """The keys `resumed`, `setup` and `unfinished` of summary.json."""
         summary: dict[str, Any] = {}
-        if self._restarts:
-            summary["resumed"] = self._restarts
+        if self.restarts:
+            summary["resumed"] = self.restarts
         return summary | self._traffic()
 
     def _traffic(self) -> dict[str, Any]:
@@ -140,20 +143,22 @@ class Checkpoints:
     Args:
         directory: The run's directory. The files go into its subdirectory "checkpoints".
         prepared: The experiment and its data, which a resumed run must match.
-        every: A checkpoint is due after each multiple of this many rounds; 0 disables checkpoints.
+        every: The value of --checkpoint-every; see `CheckpointSchedule`. 0 disables checkpoints.
         start: The round at which this process begins.
     """
 
-    def __init__(self, directory: Path, prepared: PreparedRun, every: int, start: int = 0) -> None:
+    def __init__(
+        self, directory: Path, prepared: PreparedRun, every: int | None, start: int = 0
+    ) -> None:
         self._directory = directory / "checkpoints"
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
             "files": _file_digests(prepared.experiment),
-            "data_crc32": _training_data_crc32(prepared.data),
+            "data_crc32": None if every == 0 else _training_data_crc32(prepared.data),
         }
-        self._every = every
+        self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
-        self._last_attempted_round = start  # the round of the last attempt
+        self._reported_interval_s = 0
 
     def set_scales(self, prepared: PreparedRun) -> None:
         """Record the experiment with the feature scales that devices have reported."""
@@ -164,22 +169,57 @@ class Checkpoints:
 
         With `at_the_end`, a checkpoint is due if this process has not saved that round yet.
         """
-        if not self._every:
+        if self._schedule is None:
             return False
         if at_the_end:
             return rounds > self._last_saved_round
-        return rounds // self._every > self._last_attempted_round // self._every
+        return self._schedule.review(rounds, time.monotonic())
+
+    def take_warnings(self) -> list[str]:
+        """Report that checkpoints are too slow for one a minute, and again if that gets worse."""
+        interval_s = self._stretched_interval_s()
+        if interval_s <= 2 * self._reported_interval_s:
+            return []
+        self._reported_interval_s = interval_s
+        return [
+            f"checkpoints are slow, so they are written only every {interval_s:,} s, which limits "
+            "them to 5% of the run's time; a crash can cost that long. For more checkpoints, put "
+            "--out on a faster disk, or set --checkpoint-every"
+        ]
+
+    def summary(self) -> dict[str, int]:
+        """The key `checkpoint_interval_s` of summary.json, if slow checkpoints were postponed."""
+        interval_s = self._stretched_interval_s()
+        return {"checkpoint_interval_s": interval_s} if interval_s else {}
+
+    def _stretched_interval_s(self) -> int:
+        if self._schedule is None:
+            return 0
+        return math.ceil(self._schedule.stretched_interval_s or 0)
 
     def rounds(self) -> set[int]:
         """The rounds of the checkpoints on the disk."""
         paths = list_checkpoints(self._directory)
         return {int(path.stem.removeprefix("round-")) for path in paths}
 
-    def save(self, checkpoint: Checkpoint) -> Path:
-        """Write a checkpoint, delete all but the newest two, and return the new one's path."""
+    def save(self, checkpoint: Checkpoint, sync_rounds: Callable[[], None] = lambda: None) -> Path:
+        """Write a checkpoint, delete all but the newest two, and return the new one's path.
+
+        Args:
+            sync_rounds: Flushes rounds.jsonl. A checkpoint refers to the rounds before it, which
+                must be on the disk first.
+        """
+        began_at = time.monotonic()
+        try:
+            sync_rounds()
+            return self._write(checkpoint)
+        finally:
+            if self._schedule is not None:
+                rounds = checkpoint.snapshot.round
+                self._schedule.attempted(rounds, began_at=began_at, now=time.monotonic())
+
+    def _write(self, checkpoint: Checkpoint) -> Path:
         snapshot = checkpoint.snapshot
-        # Set this first, so that a failed write is not retried until the next checkpoint is due.
-        self._last_attempted_round = snapshot.round
         header = {
             **self._run_identity,
             "round": snapshot.round,

@@ -40,6 +40,7 @@ from comlad_server.output_directory import (
     check_no_results,
     summary_in,
 )
+from comlad_server.restarts import Restart
 from comlad_server.run_file import RunInfo, read_run_file, write_run_file
 
 logger = logging.getLogger(__name__)
@@ -56,6 +57,9 @@ class Results(AbstractContextManager["Results"]):
         resume: True with --resume. If the same experiment crashed before its first checkpoint,
             excluded devices then stay excluded, and spent privacy budget stays spent.
         overwrite: Replace existing results instead of raising an error.
+
+    Attributes:
+        restart: Where the run continues, and which rounds it repeats; None for a new run.
 
     Raises:
         ConfigError: The directory contains results, is in use, or is not writable.
@@ -78,7 +82,7 @@ class Results(AbstractContextManager["Results"]):
         self.directory = directory
         self.resumed = resumed
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
-        self.repeated_rounds = 0  # rounds after the checkpoint, which run again
+        self.restart: Restart | None = None
         self.totals = ServerTotals(experiment.devices.count)
         self._best_rounds: int | None = (
             None  # the number of rounds that produced the model in best/
@@ -98,13 +102,19 @@ class Results(AbstractContextManager["Results"]):
             is_restart = resume and is_same_experiment
             if resumed is None:
                 _remove_earlier_state(directory, keep_bans_and_budget=is_restart)
+                if resume and not overwrite and (again := _count_rounds(path)):
+                    self.restart = Restart(round=0, again=again)
             else:
                 self._check_rounds(resumed, experiment)
+                again = _count_rounds(path) - self.rounds
+                self.restart = Restart(self.rounds, again, file=str(resumed.path))
                 remove_newer_checkpoints(directory, self.rounds)
 
             kept_bytes = 0 if resumed is None else resumed.rounds_bytes
             if resumed is not None or (is_restart and not overwrite):
                 self._restore_totals(kept_bytes)
+            if self.restart is not None:
+                self.totals.add_restart(self.restart)
             self._rounds_file.truncate(kept_bytes)
             self._rounds_file.seek(0, os.SEEK_END)
             self._chain = last_link(directory)
@@ -121,6 +131,11 @@ class Results(AbstractContextManager["Results"]):
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
         self._open_files.close()
+
+    @property
+    def repeated_rounds(self) -> int:
+        """The number of rounds that had finished after the checkpoint, and run again."""
+        return 0 if self.restart is None else self.restart.again
 
     def add_round(self, record: RoundRecord) -> None:
         """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
@@ -210,15 +225,14 @@ class Results(AbstractContextManager["Results"]):
             for line in file:
                 with suppress(ValueError, LookupError, TypeError):  # a crash may have damaged it
                     self.totals.unfinished.add_bytes(json.loads(line))
-        self.totals.restore(self.resumed, self.repeated_rounds, summary_in(self.directory))
+        self.totals.restore(self.resumed, summary_in(self.directory))
 
     def _check_rounds(self, resumed: Checkpoint, experiment: Experiment) -> None:
-        """Check that rounds.jsonl starts with the checkpoint's rounds, and count the later ones."""
+        """Check that rounds.jsonl starts with the checkpoint's rounds."""
         path = self.directory / "rounds.jsonl"
         with path.open("rb") as file:
             sizes = (len(line) for line in file if line.endswith(b"\n"))
             kept_sizes = list(islice(sizes, self.rounds))
-            self.repeated_rounds = sum(1 for _ in sizes)  # the lines that `islice` left unread
 
         if len(kept_sizes) != self.rounds or sum(kept_sizes) != resumed.rounds_bytes:
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
@@ -245,6 +259,12 @@ def versions() -> dict[str, str]:
         "protobuf": version("protobuf"),
         "build": describe_build(),
     }
+
+
+def _count_rounds(path: Path) -> int:
+    """The number of complete lines in rounds.jsonl."""
+    with path.open("rb") as file:
+        return sum(line.endswith(b"\n") for line in file)
 
 
 def _lock_directory(directory: Path, stack: ExitStack) -> None:

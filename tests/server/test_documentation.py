@@ -19,5 +19,5 @@ def test_has_all_events() -> None:
 
     rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
-    special = {"round", "skipped", "stray", "stranger", "certificates", "table"}
+    special = {"round", "resumed", "skipped", "stray", "stranger", "certificates", "table"}
     assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOG_TEMPLATES, *special}

@@ -8,6 +8,7 @@ from samples import small
 from comlad.session import Session
 from comlad_server._recorder import Recorder
 from comlad_server.checkpoints import Checkpoints, ServerTotals, find_checkpoint
+from comlad_server.restarts import Restart
 from comlad_server.result_files import Results
 
 PREPARED = small("rounds=100")
@@ -81,7 +82,8 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     assert checkpoint is not None
 
     totals = ServerTotals(5)
-    totals.restore(checkpoint, again=2, summary={})
+    totals.restore(checkpoint, summary={})
+    totals.add_restart(Restart(round=3, again=2))
 
     assert totals.strangers == 7
     assert totals.summary()["resumed"] == [{"round": 3, "again": 2}]

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -154,10 +155,10 @@ def test_leaves_the_model_of_a_checkpoint_that_is_being_written(tmp_path: Path) 
     last_round = threading.Event()
 
     class SlowCheckpoints(Checkpoints):
-        def save(self, checkpoint: Checkpoint) -> Path:
+        def save(self, checkpoint: Checkpoint, *options: Any, **named: Any) -> Path:
             last_round.wait()
             saved[checkpoint.snapshot.round] = checkpoint.snapshot.arrays["model"].tobytes()
-            return super().save(checkpoint)
+            return super().save(checkpoint, *options, **named)
 
     class Watched(Run):
         def observe(self, event: Event) -> None:

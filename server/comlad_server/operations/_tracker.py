@@ -108,7 +108,7 @@ class StatusTracker:
                 self._reason = f"{event['reason']}; the round stays open"
             case "certificates":
                 self._certificates = event["expires"]
-            case "checkpoint" | "resumed":
+            case "checkpoint" | "resumed" if event["round"] > 0:
                 self._checkpoint_round = event["round"]
             case "waiting":
                 self._state = RunState.WAITING
