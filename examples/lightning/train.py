@@ -48,16 +48,16 @@ def main():
     samples = list(zip(torch.tensor(images / 16).float(), labels, strict=True))
     train_set, test_loader = samples[:1500], DataLoader(samples[1500:], batch_size=100)
 
-    with comlad.join(model) as run:  # comlad
+    def evaluate(model):
+        return make_trainer().validate(model, test_loader, verbose=False)[0]
+
+    with comlad.join(model, evaluate=evaluate) as run:  # comlad
         train_set = train_set[run.device :: run.device_count]  # comlad
         loader = DataLoader(train_set, batch_size=16, shuffle=True)
         for round in run:  # comlad
             # A Trainer that has reached max_epochs returns from fit() without training.
-            trainer = make_trainer()
-            round.report(trainer.validate(model, test_loader, verbose=False)[0])  # comlad
-            trainer.fit(model, loader)
+            make_trainer().fit(model, loader)
             round.send(samples=len(train_set))  # comlad
-        run.report(make_trainer().validate(model, test_loader, verbose=False)[0])  # comlad
 
 
 if __name__ == "__main__":

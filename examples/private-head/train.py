@@ -27,11 +27,6 @@ def train_one_epoch(model, loader, optimizer):
         optimizer.step()
 
 
-@torch.no_grad()
-def evaluate(model, images, labels):
-    return {"accuracy": (model(images).argmax(1) == labels).float().mean().item()}
-
-
 def main():
     task = torch.tensor(TASKS[int(os.environ["COMLAD_DEVICE"]) % len(TASKS)])  # comlad
     model = build_model(classes=int(task.max()) + 1)
@@ -40,14 +35,16 @@ def main():
     images, labels = torch.tensor(digits.data / 16).float(), task[digits.target]
     train_set = list(zip(images[:1500], labels[:1500], strict=True))
 
-    with comlad.join(model, keep_local=["head.*"]) as run:  # comlad
+    def evaluate(model):
+        predictions = model(images[1500:]).argmax(1)
+        return {"accuracy": (predictions == labels[1500:]).float().mean()}
+
+    with comlad.join(model, evaluate=evaluate, keep_local=["head.*"]) as run:  # comlad
         train_set = train_set[run.device :: run.device_count]  # comlad
         loader = DataLoader(train_set, batch_size=16, shuffle=True)
         for round in run:  # comlad
-            round.report(evaluate(model, images[1500:], labels[1500:]))  # comlad
             train_one_epoch(model, loader, optimizer)
             round.send(samples=len(train_set))  # comlad
-        run.report(evaluate(model, images[1500:], labels[1500:]))  # comlad
         torch.save(model.state_dict(), f"site-{run.device}.pt")  # comlad
 
 

@@ -14,23 +14,20 @@ model = nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linea
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
 
-def evaluate():
-    predictions = model.eval()(images[1500:]).argmax(1)
+def evaluate(model):
+    predictions = model(images[1500:]).argmax(1)
     return {"accuracy": (predictions == labels[1500:]).float().mean()}
 
 
 if __name__ == "__main__":
-    with comlad.join(model) as run:  # comlad
+    with comlad.join(model, evaluate=evaluate) as run:  # comlad
         own = slice(run.device, 1500, run.device_count)  # comlad
         loader = DataLoader(TensorDataset(images[own], labels[own]), batch_size=30, shuffle=True)
         # Each iteration starts with the global weights in the model.
         for round in run:  # comlad
-            round.report(evaluate())  # comlad
-            model.train()
             for batch, targets in loader:
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(model(batch), targets).backward()
                 optimizer.step()
             round.send(samples=len(loader.dataset))  # comlad
         # The model now holds the final weights.
-        run.report(evaluate())  # comlad

@@ -90,14 +90,12 @@ def main():
     train_set = FashionMNIST("train", samples, augment=True)
     test_loader = DataLoader(FashionMNIST("t10k", samples // 10), batch_size=250)
 
-    with comlad.join(model) as run:  # comlad
+    with comlad.join(model, evaluate=lambda model: evaluate(model, test_loader)) as run:  # comlad
         train_set = Subset(train_set, range(run.device, len(train_set), run.device_count))  # comlad
         loader = DataLoader(train_set, batch_size=32, shuffle=True, num_workers=2)
         for round in run:  # comlad
-            round.report(evaluate(model, test_loader))  # comlad
             train_one_epoch(model, loader, optimizer)
             round.send(samples=len(train_set))  # comlad
-        run.report(evaluate(model, test_loader))  # comlad
 
 
 if __name__ == "__main__":

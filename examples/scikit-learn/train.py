@@ -24,14 +24,15 @@ def weights(model):  # comlad
 def main():
     model = build_model()
 
+    def evaluate(_weights):  # the model already holds these arrays
+        return {"accuracy": model.score(x_test, y_test)}
+
     # partial_fit() updates these arrays in place. fit() would replace them.
-    with comlad.join(weights(model)) as run:  # comlad
+    with comlad.join(weights(model), evaluate=evaluate) as run:  # comlad
         own = slice(run.device, None, run.device_count)  # comlad
         for round in run:  # comlad
-            round.report({"accuracy": model.score(x_test, y_test)})  # comlad
             model.partial_fit(x_train[own], y_train[own])  # comlad
             round.send(samples=len(y_train[own]))  # comlad
-        run.report({"accuracy": model.score(x_test, y_test)})  # comlad
 
 
 if __name__ == "__main__":

@@ -46,16 +46,17 @@ def main():
     sequences = make_sequences(topics.values())
     train_set, test_set = sequences[:-16], sequences[-16:]
 
-    with comlad.join(model) as run:  # comlad
+    def evaluate(model):
+        trainer = make_trainer(model, train_set, test_set, seed=0)
+        return {"loss": trainer.evaluate()["eval_loss"]}
+
+    with comlad.join(model, evaluate=evaluate) as run:  # comlad
         train_set = train_set[run.device :: run.device_count]  # comlad
         for round in run:  # comlad
             # With a fixed seed, train() would draw the same eight batches in every round.
             trainer = make_trainer(model, train_set, test_set, seed=round.number)  # comlad
-            round.report({"loss": trainer.evaluate()["eval_loss"]})  # comlad
             trainer.train()
             round.send(samples=len(train_set))  # comlad
-        trainer = make_trainer(model, train_set, test_set, seed=0)  # comlad
-        run.report({"loss": trainer.evaluate()["eval_loss"]})  # comlad
 
 
 if __name__ == "__main__":

@@ -8,8 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
+from cluster import run_comlad
 from safetensors.numpy import load_file
+
+import comlad
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
@@ -124,4 +128,33 @@ def test_opacus_accounts_for_the_steps_of_all_rounds(tmp_path: Path) -> None:
     metrics = train("opacus", tmp_path, TWO_DEVICES)
 
     assert metrics["accuracy"] > 0.7
-    assert metrics["epsilon"] == pytest.approx(accountant.get_epsilon(1e-5))
+    assert metrics["local/epsilon"] == pytest.approx(accountant.get_epsilon(1e-5))
+
+
+@pytest.mark.examples
+def test_opacus_noise_and_batches_stay_secret_if_the_script_uses_the_seed(tmp_path: Path) -> None:
+    script = (EXAMPLES / "opacus/train.py").read_text("utf-8")
+    loop = "        for round in run:  # comlad\n"
+    seeded = (
+        "        torch.manual_seed(run.seed)\n"
+        "        torch.cat([y for _, y in loader]).numpy().tofile('drawn')\n"
+        "        torch.manual_seed(run.seed)\n"
+    )
+    assert loop in script
+    (tmp_path / "train.py").write_text(script.replace(loop, seeded + loop))
+    shutil.copy(EXAMPLES / "opacus/experiment.toml", tmp_path)
+    initial = {"weight": np.zeros((10, 64), np.float32), "bias": np.zeros(10, np.float32)}
+    comlad.save_initial(initial, tmp_path / "initial.safetensors")
+    options = ["--set=rounds=1", "--set=devices.count=1", "--engine=inprocess", "--overwrite"]
+    noises = []
+    batches = []
+
+    for _ in range(2):
+        done = run_comlad("run", "experiment.toml", "--out=result", *options, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        # The first pixel of every digit is 0, so its weights receive nothing but noise.
+        noises.append(load_file(tmp_path / "result/model.safetensors")["weight"][:, 0])
+        batches.append((tmp_path / "drawn").read_bytes())
+
+    assert (noises[0] != noises[1]).all()
+    assert batches[0] != batches[1]

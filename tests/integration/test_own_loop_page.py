@@ -38,7 +38,7 @@ def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
         mean = {x: torch.stack([each[x].double() for each in states]).mean(0) for x in states[0]}
         for site in sites:
             site["model"].load_state_dict(mean)
-    return mean, float(sites[0]["evaluate"]()["accuracy"])
+    return mean, float(sites[0]["evaluate"](sites[0]["model"].eval())["accuracy"])
 
 
 def test_matches_fedavg_by_hand_and_withstands_the_attacker(tmp_path: Path) -> None:
