@@ -12,7 +12,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -320,6 +320,8 @@ class _Cluster:
                 case {"event": "waiting", "devices": ids} if ids:
                     logger.warning("still waiting for %s to connect", _describe_devices(ids))
                     continue
+                case {"event": "paused", "round": round, "devices": ids}:
+                    logger.warning("round %d is paused for %s", round, _describe_devices(ids))
                 case {"event": "downloading", "mb": sent, "of_mb": total}:
                     if sent < total:  # otherwise the devices are only loading their model
                         logger.warning("sending the dataset: %.2f of %.2f MB", sent, total)
@@ -357,7 +359,12 @@ class _Cluster:
         if reason is None and self._has_started:
             return None
 
-        is_running = self._has_started and read_summary(self._directory) is None
+        summary = read_summary(self._directory)
+        is_running = self._has_started and summary is None
+        is_delivering = summary is not None and "provisional" in summary
+        if is_delivering and self._failures.is_awaited(device.ids[0]):
+            with suppress(ProcessLookupError):
+                self._processes[0].terminate()  # only ends the server's wait for the final model
         # The run may survive a failed training script. Any other failure must end it: if an attack
         # crashed, the run would wrongly appear to withstand the attack.
         status = process.returncode or 0

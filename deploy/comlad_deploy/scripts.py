@@ -51,6 +51,10 @@ class ScriptFailures:
         self.is_strict = strict
         self.devices: set[int] = set()  # those whose script has failed
 
+    def is_awaited(self, device: int) -> bool:
+        """Return True if the run would wait forever for a failed script, which nobody restarts."""
+        return device in self._experiment.devices.indispensable
+
     def tolerates(self, device: int, reason: str) -> bool:
         """Record a failure. If enough devices remain, log a warning and return True."""
         devices = self._experiment.devices
@@ -64,7 +68,7 @@ class ScriptFailures:
             tolerated = max(tolerated - len(self.devices), 0)
 
         required = max(devices.required_replies, 2 * tolerated + 1)
-        if self.is_strict or remaining < required:
+        if self.is_strict or remaining < required or self.is_awaited(device):
             return False
         if self._experiment.aggregator.shortfall(remaining, tolerated):
             return False

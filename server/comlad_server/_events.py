@@ -51,6 +51,7 @@ _JSON_EVENTS = {
     "metrics",
     "started",
     "resumed",
+    "paused",
     "caught",
     "rollback",
     "reinstated",
@@ -103,6 +104,7 @@ _WARNING_TEMPLATES = {
     "rollback": "{reason}",
     # The round cannot be completed with the replies that it has.
     "repeated": "{reason}; the round stays open for {devices}",
+    "paused": "round {round} is paused, and has waited {seconds:,.0f} s for {devices}: {reason}",
     "warning": "{reason}",
     "undelivered": "{devices} did not confirm the final model; a slow device gets more time with "
     "[devices] always_await and final_wait_s",

@@ -105,6 +105,10 @@ class Waiter:
                 self._log_missed_deadline(action)
             case events.Extended(round, devices, reason, left):
                 connections.emit("repeated", round=round, devices=devices, reason=reason, left=left)
+            case events.Paused(round, devices, reason, seconds):
+                connections.emit(
+                    "paused", round=round, devices=devices, reason=reason, seconds=seconds
+                )
             case events.Delivering(devices):
                 connections.emit("delivering", devices=devices)
             case events.Delayed():

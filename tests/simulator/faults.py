@@ -119,6 +119,15 @@ async def _crash_device(world: World) -> None:
     await asyncio.sleep(max(seconds, TIMEOUT_S) if loses_power else seconds)
 
 
+async def _queue_site(world: World) -> None:
+    """End a site's job. The next job waits in a queue for longer than a round is repeated."""
+    device = world.rng.choice(world.devices)
+    seconds = 900.0 if world.oracles.scenario.devices.get("too_few") == "wait" else 100.0
+    world.log(f"queue {device.name} for {seconds} s")
+    device.crash(seconds)
+    await asyncio.sleep(seconds)
+
+
 async def _crash_server(world: World) -> None:
     seconds = min(world.draw_seconds(), 5.0)  # a longer outage only adds attempts to connect
     loses_power = world.rng.random() < 0.15
@@ -155,6 +164,7 @@ _FAULTS = [
     _flaky_link,
     _slow_computer,
     _crash_device,
+    _queue_site,
     _crash_server,
     _crash_server,
     _terminate_server,

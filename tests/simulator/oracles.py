@@ -148,6 +148,8 @@ class Oracles:
         """Judge an exit with status 1. The operator resumes the run unless this ends it."""
         if error.code == "stopped":
             return
+        if self._devices.waits_without_limit and "are back" in str(error):
+            self._violate("promise 6", f"the run gave up instead of waiting: {error}")
         if self._round is not None and self._round.is_calm and self._is_training:
             if self._must_progress and self._round.number not in self._declined_rounds:
                 self._violate("promise 5", f"the run stopped without a fault: {error}")
@@ -238,6 +240,7 @@ class Oracles:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
             self._check_base_models(round.number, round.tally)
+        self._check_nobody_was_left_out(round, closed.opened.plan.participants, skipped)
         if round.is_calm and self._must_progress:
             self._check_step(round, skipped)
             self._check_delay(round)
@@ -357,6 +360,21 @@ class Oracles:
             awaited = awaited.intersection(participants)
         if (dropped := awaited - round.replies.keys()) and not self._is_declined(round):
             self._violate("promise 6", f"the round did not wait for devices {sorted(dropped)}")
+
+    def _check_nobody_was_left_out(
+        self, round: _Round, participants: tuple[int, ...] | None, skipped: str | None
+    ) -> None:
+        """Promise 6: with too_few = "wait", no fault costs a round or an indispensable update."""
+        devices = self._devices
+        if not devices.waits_without_limit or self._is_declined(round):
+            return
+        if skipped and not self._attackers and not devices.per_round:
+            self._violate("promise 6", f"a round was skipped instead of waiting: {skipped}")
+        needed = set(devices.indispensable) - self._may_be_suspended
+        if participants is not None:
+            needed.intersection_update(participants)
+        if not skipped and (dropped := needed - round.replies.keys()):
+            self._violate("promise 6", f"the round closed without devices {sorted(dropped)}")
 
     def _check_ending(self, last_round: _Round) -> None:
         """Promise 5: the log names those who delayed the run, and they cannot delay its end."""

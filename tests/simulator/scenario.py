@@ -129,6 +129,10 @@ def _draw_devices(rng: Random) -> _Table:
         devices["wait_budget"] = 1.0
     if rng.random() < 0.1:
         devices["too_few"] = rng.choice(["skip", "stop"])
+    elif rng.random() < 0.15:
+        devices["too_few"] = "wait"
+        if f == 0 and "per_round" not in devices:  # an attacker could hold up such a run forever
+            devices["quorum"] = count
     if "per_round" not in devices and rng.random() < 0.5:  # a sampled round needs its repeats
         devices["repeats"] = rng.randint(1, 2)
     return devices
@@ -186,7 +190,7 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
     devices = tables["devices"]
     compute_s = rng.choice([0.0, 0.0, 0.1, 0.7])
     # Some settings ask the server to give up on slow sites, even if a round needs them.
-    is_impatient = "deadline_s" in devices or "too_few" in devices
+    is_impatient = "deadline_s" in devices or devices.get("too_few") in ("skip", "stop")
     if tables["problem"]["kind"] == "external" and "repeats" in devices:
         is_impatient = True  # if an attacker declines, the wait ends with the repeats
     is_awaited = not set(group).isdisjoint(devices.get("always_await", ()))
@@ -200,7 +204,9 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         factors = [1, 2, 4, 10**6] if is_attacker else [1, 1, 1, 0.5, 9]
         samples = int(_HONEST_SAMPLES * rng.choice(factors))
     skips: tuple[int, ...] = ()
-    if tables["problem"]["kind"] == "external" and rng.random() < 0.05:
+    # Without a limit, a silent attacker could hold up a round that an honest script has skipped.
+    may_skip = devices.get("too_few") != "wait" or devices["tolerate"] == 0
+    if tables["problem"]["kind"] == "external" and may_skip and rng.random() < 0.05:
         skips = (rng.randrange(tables["rounds"]),)
 
     tactics = rng.sample(sorted(TACTICS), rng.randint(1, 3)) if is_attacker else []

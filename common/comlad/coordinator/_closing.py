@@ -8,9 +8,9 @@ A round that has enough updates closes at the first of these moments:
 - the deadline passes.
 
 If a round has too few updates at its deadline, [devices] too_few decides whether to extend the
-round, skip it, or end the run. A round is not skipped before its deadline, because attackers could
-otherwise use up all rounds with invalid replies. The exception is a round that the devices'
-training scripts have declined.
+round, pause it without limit, skip it, or end the run. A round is not skipped before its deadline,
+because attackers could otherwise use up all rounds with invalid replies. The exception is a round
+that the devices' training scripts have declined.
 """
 
 import math
@@ -27,6 +27,7 @@ from comlad.coordinator.events import (
     Delayed,
     Extended,
     MayClose,
+    Paused,
     Process,
     StillWaiting,
     Stop,
@@ -47,6 +48,7 @@ class RoundWait:
     Attributes:
         awaited: The devices that the round waits for even if it has enough updates.
         wakeup: The time of the next `review`.
+        pause: The latest notice while the round waits without limit for more replies.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class RoundWait:
         self._stragglers = stragglers
         self.opened_at = now
         self.wakeup = now
+        self.pause: Paused | None = None
 
         self.awaited = exchanges.connected.keys() & cohort.expected
         self.awaited.difference_update(stragglers.excuses.excused(self.awaited, now))
@@ -106,6 +109,7 @@ class RoundWait:
         self._give_up_disconnected(now)
         too_few = self._policy.shortfall(self._cohort, samples)
         if too_few is None:
+            self.pause = None
             self._note_delay(now)
         may_close = self._may_close(too_few, now)
 
@@ -271,6 +275,9 @@ class RoundWait:
         """Close, extend or fail a round whose time is up."""
         cohort = self._cohort
         missing = sorted(cohort.missing)
+        if too_few is not None and missing and self._settings.waits_without_limit:
+            return [self._pause(too_few, missing, now)]
+
         actions: list[Action] = []
         if missing:
             overdue = self._mark_late(now)
@@ -291,8 +298,16 @@ class RoundWait:
             return [*actions, Stop(RoundError(reason, code=too_few.code))]
 
         actions.append(Extended(cohort.round, missing, reason, self._repeats_left))
+        self._repeats_left -= 1
         self._extend(now)
         return actions
+
+    def _pause(self, too_few: TooFew, missing: list[int], now: float) -> Paused:
+        """Keep the round open for another deadline, which counts against no device or limit."""
+        self._extend(now)
+        self._next_notice = math.inf  # `Paused` replaces `StillWaiting`
+        self.pause = Paused(self._cohort.round, missing, too_few.reason, now - self.opened_at)
+        return self.pause
 
     def _is_skipped(self, now: float) -> bool:
         """Return True if a round with too few updates closes at its deadline without a step.
@@ -329,7 +344,6 @@ class RoundWait:
 
     def _extend(self, now: float) -> None:
         """Give the missing devices another deadline."""
-        self._repeats_left -= 1
         self._period_s = self._settings.deadline_s or SILENCE_S
         self._deadline = now + self._period_s
         self._next_notice = now + _NOTICE_S

@@ -15,6 +15,7 @@ from comlad.coordinator._closing import RoundWait
 from comlad.coordinator._cohort import NO_CACHE, CacheView, Cohort, MutableCohort, ReplyStatus
 from comlad.coordinator._exchanges import SILENCE_S, Exchange, Exchanges, Progress
 from comlad.coordinator._final import FinalWait
+from comlad.coordinator._reminders import Reminders
 from comlad.coordinator._roster import Ban, MutableRoster, Roster
 from comlad.coordinator._settings import SHORTEST_DEADLINE_S, Devices, draw_participants
 from comlad.coordinator._start import StartPolicy
@@ -62,6 +63,7 @@ class Coordinator:
         self._wakeup = 0.0  # the time of the next `Tick` while there is no `_round_wait`
         # When to log the absent devices next; None unless the run waits for devices to connect.
         self._next_notice: float | None = None
+        self._reminders = Reminders()  # for the current wait
 
     def handle(self, event: Event, now: float | None = None) -> list[Action]:
         """Apply an event, and return the actions that the driver must perform, in order.
@@ -74,7 +76,10 @@ class Coordinator:
         if now is not None:
             self._now = now
         if isinstance(event, events.Tick):
-            return [*self._admit_reinstated(), *self._on_tick()]
+            actions = [*self._admit_reinstated(), *self._on_tick()]
+            if self.devices.waits_without_limit:
+                return self._reminders.filter(actions, self._now)
+            return actions
 
         actions = self._apply(event)
         if self._round_wait is None:
@@ -151,6 +156,7 @@ class Coordinator:
         self._last_closed = cohort
         self._cohort = None
         self._round_wait = None
+        self._reminders = Reminders()
         self._wakeup = self._now
         return self._policy.tally(cohort, self._roster.samples)
 
@@ -189,6 +195,11 @@ class Coordinator:
     def awaited(self) -> Set[int]:
         """The devices that the open round waits for even if it has enough updates."""
         return frozenset() if self._round_wait is None else self._round_wait.awaited
+
+    @property
+    def pause(self) -> events.Paused | None:
+        """Why the open round waits without limit; None if it does not."""
+        return None if self._round_wait is None else self._round_wait.pause
 
     @property
     def fixed_end(self) -> float:
@@ -250,7 +261,7 @@ class Coordinator:
 
     def _on_tick(self) -> list[Action]:
         if self._final_wait.has_begun:
-            return self._final_wait.review(self._now)
+            return self._final_wait.review(self._roster.excluded, self._now)
 
         wait = self._round_wait
         if wait is None:
@@ -330,7 +341,9 @@ class Coordinator:
 
     def _available_devices(self) -> set[int]:
         """The devices that a round may draw. An asynchronous round skips busy processes."""
-        available = self._exchanges.connected.keys() - self._roster.suspended
+        # An absence of an indispensable device must pause the run instead of changing the draw.
+        awaited = self.devices.indispensable - self._roster.excluded
+        available = (self._exchanges.connected.keys() | awaited) - self._roster.suspended
         if self.devices.max_staleness:
             for busy_process in self._exchanges.owed:
                 available.difference_update(busy_process)

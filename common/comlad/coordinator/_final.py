@@ -14,6 +14,9 @@ The last two limits do not apply if f is 0, or to the devices in [devices] alway
 A run with `rounds = 0` has no other result than the devices' reports. Until [devices] final_wait_s,
 it therefore waits for the devices that `quorum` or `always_await` requires, even if they have left.
 
+With [devices] too_few = "wait", an indispensable device is awaited even while it is disconnected or
+silent, and only an explicit final_wait_s ends that wait.
+
 All timers start with the wait, so that attackers gain nothing by joining one after another.
 """
 
@@ -45,6 +48,7 @@ class FinalWait:
         self.missing: set[int] = set()
         self.wakeup = math.inf
         self._settings = settings
+        self._indispensable = settings.indispensable
         self._delays = delays
         self._began_at: float | None = None
         self._needs_reports = False
@@ -73,7 +77,7 @@ class FinalWait:
         self._left_at = dict.fromkeys(self._left_at, now)
         self.wakeup = now
 
-    def review(self, now: float) -> list[Action]:
+    def review(self, excluded: Set[int], now: float) -> list[Action]:
         """Decide whether the wait ends now, and set `wakeup`."""
         assert self._began_at is not None
         end = self._began_at + (self._settings.final_wait_s or _LONGEST_WAIT_S)
@@ -83,6 +87,11 @@ class FinalWait:
         for device in self._left_at.keys() & timeouts.keys():
             timeouts[device] = min(timeouts[device], self._left_at[device] + _RECONNECT_WAIT_S)
         timeouts.update(dict.fromkeys(self._required(), math.inf))
+
+        indispensable = (self._indispensable & self.missing) - excluded
+        timeouts |= dict.fromkeys(indispensable, math.inf)
+        if indispensable and self._settings.final_wait_s is None:
+            end = math.inf
 
         awaited = sorted(device for device in timeouts if timeouts[device] > now)
         if not awaited or now >= end:

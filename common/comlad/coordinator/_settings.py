@@ -1,6 +1,6 @@
 """The [devices] table, and the random draw of a round's participants."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from dataclasses import dataclass
 from functools import cache
 from math import comb, inf
@@ -59,16 +59,18 @@ class Devices(Validated):
             first rounds do not count if they add a new device to the cache.
         final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
             final model (default: 600). As in a round, a device is awaited only while it makes
-            progress.
+            progress. If `too_few` = "wait" requires a device, the default is no limit.
         min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
             for a device that transfers a model, a reply or its dataset more slowly.
         quorum: The number of accepted replies that a round needs by its deadline (default: as many
             as the aggregator needs). If a quorum is set, a run starts without the remaining devices
             once this many have been connected for `deadline_s` (or 10 s if that is unset).
         too_few: The action when a round has too few replies at its deadline. "repeat" extends the
-            round by another deadline, "stop" ends the run, and "skip" leaves the model unchanged.
-            With `per_round`, "repeat" acts like "skip", except that without `deadline_s` it first
-            extends the round while a missing device is still at work.
+            round by another deadline, "wait" extends it without limit, "stop" ends the run, and
+            "skip" leaves the model unchanged. With `per_round`, "repeat" acts like "skip", except
+            that without `deadline_s` it first extends the round while a missing device is still at
+            work. With "wait", the start and the final model also wait without limit for the devices
+            in `always_await`, or for all devices if `quorum` equals `count`.
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
             If a script has skipped the round and at most f other devices are missing, the round is
             skipped instead.
@@ -99,7 +101,7 @@ class Devices(Validated):
     deadline_s: PositiveFloat | None = None
     min_bytes_per_s: PositiveFloat = 1000.0
     quorum: int | None = None
-    too_few: Literal["repeat", "stop", "skip"] = "repeat"
+    too_few: Literal["repeat", "wait", "stop", "skip"] = "repeat"
     repeats: NonNegativeInt = 10
     missing: Literal["slow", "fault"] = "slow"
     per_round: int | None = None
@@ -237,6 +239,20 @@ class Devices(Validated):
     def skips_rounds(self) -> bool:
         """True if a round with too few replies closes without changing the model."""
         return self.too_few == "skip" or (self.too_few == "repeat" and self.per_round is not None)
+
+    @property
+    def waits_without_limit(self) -> bool:
+        """True if a round with too few replies stays open until the missing devices reply."""
+        return self.too_few == "wait"
+
+    @property
+    def indispensable(self) -> Set[int]:
+        """The devices that the run waits for without limit, even while they are disconnected."""
+        if not self.waits_without_limit:
+            return frozenset()
+        if self.quorum == self.count:
+            return frozenset(range(self.count))
+        return frozenset(self.always_await)
 
     def probability_of_more_attackers(self, byzantine: int) -> float:
         """The probability that a round draws more than this number of the f attackers."""

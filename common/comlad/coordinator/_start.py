@@ -19,6 +19,10 @@ class StartPolicy:
     [devices] deadline_s replaces these durations. The last two rules always wait at least 10 s,
     because a device that has lost its server pauses for seconds between attempts to reconnect.
 
+    With [devices] too_few = "wait", a first start also needs the devices in `always_await`. If
+    every round needs all devices, a resumed run starts at once, because the round does the waiting.
+    Its devices then need not be connected at the same time.
+
     Each rule has its own timer, so attackers cannot postpone a start by connecting and leaving.
 
     Args:
@@ -28,6 +32,8 @@ class StartPolicy:
     def __init__(self, settings: Devices, was_absent: Set[int] | None) -> None:
         self._settings = settings
         self._was_absent = was_absent
+        self._indispensable = settings.indispensable
+        self._lacks_indispensable = False
         self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
 
     def starts_at(self, connected: Set[int], excluded: Set[int], now: float) -> float:
@@ -38,6 +44,16 @@ class StartPolicy:
         absent_count = settings.count - len(connected) - absent_excluded_count
         if absent_count == 0:
             return now
+
+        if self._was_absent is not None and len(self._indispensable) == settings.count:
+            return now
+        if self._was_absent is None:
+            # A first start fixes the feature scales, to which these devices must contribute.
+            present = (device in connected or device in excluded for device in self._indispensable)
+            self._lacks_indispensable = not all(present)
+        if self._lacks_indispensable:
+            self._start_times = {}
+            return math.inf
 
         waits_s = {}
         if settings.quorum is not None and len(connected) >= settings.quorum:
@@ -64,6 +80,8 @@ class StartPolicy:
             remaining_s = min(self._start_times.values()) - now
             seconds = max(math.ceil(remaining_s), 1)
             return f"the run starts in at most {seconds} s"
+        if self._lacks_indispensable and self._settings.always_await:
+            return "the run does not start without the devices in [devices] always_await"
         if self._settings.quorum is not None:
             return f"the run starts once {self._settings.quorum} devices are connected"
         if self._was_absent is None:

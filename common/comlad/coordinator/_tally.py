@@ -118,11 +118,16 @@ class TallyPolicy:
         return self.devices.skips_rounds or self.is_declined(cohort)
 
     def is_declined(self, cohort: Cohort) -> bool:
-        """Return True if all missing devices, or more than f devices, have declined the round."""
+        """Return True if all missing devices, or more than f devices, have declined the round.
+
+        With [devices] too_few = "wait", all must decline: an absent device may yet save the round.
+        """
         declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
         if declined_count == 0 or self.devices.too_few == "stop":
             return False
-        return declined_count == len(cohort.missing) or declined_count > self.devices.tolerated
+        if declined_count == len(cohort.missing):
+            return True
+        return declined_count > self.devices.tolerated and not self.devices.waits_without_limit
 
     def may_be_held_up(self, cohort: Cohort) -> bool:
         """Return True if a device has declined, and all other missing devices may be attackers.
@@ -131,7 +136,7 @@ class TallyPolicy:
         forever, or stop the run at this round after every resume.
         """
         declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
-        if declined_count == 0 or self.devices.too_few == "stop":
+        if declined_count == 0 or self.devices.too_few in ("stop", "wait"):
             return False
         silent_count = len(cohort.missing) - declined_count
         return silent_count <= self.devices.tolerated

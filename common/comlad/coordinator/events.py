@@ -386,6 +386,16 @@ class Extended:
 
 
 @dataclass(frozen=True, slots=True)
+class Paused:
+    """A round has had too few replies for `seconds`, and waits for `devices` without limit."""
+
+    round: int
+    devices: list[int]
+    reason: str
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Delayed:
     """Waiting for these devices has cost `seconds` so far, and the others needed `others_s`."""
 
@@ -401,5 +411,5 @@ class Delivering:
     devices: list[int]
 
 
-Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Delayed | Delivering
+Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Paused | Delayed | Delivering
 Action = Send | OfferResume | Resume | Abandon | MayOpen | MayClose | MayFinish | Stop | Notice

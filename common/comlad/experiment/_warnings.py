@@ -42,6 +42,7 @@ def experiment_warnings(experiment: Experiment) -> list[str]:
     """The warnings that do not depend on the data."""
     warnings = list(_split_warnings(experiment.problem))
     warnings.extend(_robustness_warnings(experiment))
+    warnings.extend(_waiting_warnings(experiment))
     warnings.extend(_attack_warnings(experiment))
     for feature in features_of(experiment):
         warnings.extend(feature.warnings(experiment))
@@ -126,6 +127,15 @@ def _silence_warnings(experiment: Experiment) -> Iterator[str]:
             f"[aggregator] f = {f} attackers can stall the run by not replying, because the other "
             f"{honest_count} updates are too few ({shortfall}); {remedy}, or choose an "
             "aggregator that needs fewer updates, such as trimmed-mean"
+        )
+
+
+def _waiting_warnings(experiment: Experiment) -> Iterator[str]:
+    devices = experiment.devices
+    if devices.waits_without_limit and devices.quorum is None and not devices.always_await:
+        yield (
+            '[devices] too_few = "wait" pauses only if the aggregator has too few updates, so the '
+            "run may continue without an absent device; set devices.quorum or devices.always_await"
         )
 
 

@@ -61,6 +61,9 @@ class ArrivalSource:
 
         now = None
         while not may_proceed(coordinator, now):
+            if (pause := coordinator.pause) is not None:
+                reason = f"{pause.reason}, and waiting cannot help a run in a single process"
+                raise RoundError(f"round {pause.round}: {reason}", code="too-few-replies")
             now = coordinator.next_wakeup()  # nothing else will arrive
 
     def local_steps(self, round: int) -> Mapping[int, int]:

@@ -120,7 +120,9 @@ class SimulatedClock(ArrivalSource):
         elapsed_intervals = math.floor((self.now + _MARGIN_S) / interval_s)
         next_progress = (elapsed_intervals + 1) * interval_s
         until = min(coordinator.next_wakeup(), self._withholding_end(coordinator), next_progress)
-        if not coordinator.connected and not coordinator.awaited:
+        is_deserted = not coordinator.connected and not coordinator.awaited
+        is_anyone_busy = bool(self._timeline.exchanges or self._withholding)
+        if is_deserted or (coordinator.pause is not None and not is_anyone_busy):
             until = math.inf  # only a returning process can end the pause
 
         arrivals = self._next_arrivals(network, min(until + _MARGIN_S, self._next_absence_change))

@@ -110,7 +110,7 @@ class StatusTracker:
                 self._certificates = event["expires"]
             case "checkpoint" | "resumed" if event["round"] > 0:
                 self._checkpoint_round = event["round"]
-            case "waiting":
+            case "waiting" | "paused":
                 self._state = RunState.WAITING
                 self._reason = f"waiting for {format_devices(event['devices'])}"
             case "stopped":
