@@ -125,7 +125,7 @@ def test_accepts_any_keys_of_a_custom_class() -> None:
         "devices = { count = 3, redraw = 1 }",
         'attack = { kind = "zero", schedule = { start = 3 } }',
         "devices = { count = 3, clients = 3 }",
-        'devices = { count = 3, too_few = "wait" }',
+        'devices = { count = 3, too_few = "linger" }',
         'aggregator = "krum"',
         'aggregator.kind = "trimed-mean"',
         "aggregator.trim = 0.1",  # not a key of the default kind

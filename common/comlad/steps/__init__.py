@@ -1,10 +1,12 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps.
 
 A server step turns the aggregate into the next model. Read `_protocol.py` first for its interface,
-then `_server_optimizers.py` for SGD, Adam and the learning rate schedules.
+then `_server_optimizers.py` for SGD, Adam and the learning rate schedules. `_fedopt.py` adds
+FedAdam and FedYogi.
 """
 
 from comlad.config import Registry
+from comlad.steps._fedopt import FedAdam, FedYogi
 from comlad.steps._local_optimizers import Optimizer
 from comlad.steps._protocol import DependsOnRounds, Step, StepState, blocks
 from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd
@@ -14,6 +16,8 @@ __all__ = [
     "STEPS",
     "Adam",
     "DependsOnRounds",
+    "FedAdam",
+    "FedYogi",
     "Optimizer",
     "Sgd",
     "Step",
@@ -21,4 +25,6 @@ __all__ = [
     "blocks",
 ]
 
-STEPS: Registry[Step] = Registry("steps", Step, {"adam": Adam, "sgd": Sgd})
+STEPS: Registry[Step] = Registry(
+    "steps", Step, {"adam": Adam, "fedadam": FedAdam, "fedyogi": FedYogi, "sgd": Sgd}
+)

@@ -160,7 +160,7 @@ class Adam(ScheduledStep):
         x_{t+1} = (1 − γ_t λ) x_t − γ_t m' / (√v' + ε),  m' = m / (1 − β₁ᵏ),  v' = v / (1 − β₂ᵏ).
 
     m and v start at zero. The weight decay is decoupled from the gradient (Loshchilov and Hutter,
-    ICLR 2019, arXiv 1711.05101).
+    ICLR 2019, arXiv 1711.05101). The FedAdam paper has no bias correction; select `fedadam` for it.
 
     Args:
         beta1: β₁, the decay rate of the first moment.
