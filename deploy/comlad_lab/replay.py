@@ -101,20 +101,17 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         equal=equal,
         model_sha256=digest,
         absences=totals.faults["missing"] + totals.faults["rejected"],
-        changed_data=_devices_with_changed_data(prepared, simulation, participation),
+        changed_data=_devices_with_changed_data(prepared, participation),
         decoding=describe_decoding(recorded_undecoded, undecoded),
         limitation="" if equal else _limitation(prepared.experiment, participation),
     )
 
 
 def _devices_with_changed_data(
-    prepared: PreparedRun, simulation: Simulation, participation: Sequence[Participation]
+    prepared: PreparedRun, participation: Sequence[Participation]
 ) -> list[int]:
     """The devices whose sample count in the replay differs from a recorded count."""
     counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
-    if not counts:  # training scripts send their own counts
-        counts = dict(simulation.session.coordinator.roster.samples)
-
     changed = set()
     for recorded in participation:
         for device, samples in recorded.samples.items():

@@ -234,8 +234,7 @@ class Connections:
     def set_counts(self, devices: Sequence[int], claims: ReadyClaims) -> None:
         """Record the sample counts in a `Ready` message.
 
-        Between rounds, a device may still correct its counts, so the coordinator gets them only
-        when the next round opens.
+        The coordinator also gets all counts whenever a round opens.
         """
         self.claims.set_counts(devices, claims)
         if self._open_round is not None:

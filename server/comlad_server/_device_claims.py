@@ -6,10 +6,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from comlad.aggregation import Aggregation
 from comlad.coding import DecodableCoding
 from comlad.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
-from comlad.coordinator import Coordinator
 from comlad.datasets import Scales
 from comlad.errors import MessageError
 from comlad.experiment import PreparedRun
@@ -48,8 +46,6 @@ class Claims:
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
-        self._weight_warnings: list[str] = []
-        self._checked_device_count = 0  # the number of devices that these warnings cover
 
     def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
         """Record the counts and scales of a Ready message, which follow the order of `devices`."""
@@ -65,23 +61,6 @@ class Claims:
         for device, scales in zip(devices, counts.scales, strict=False):
             if scales:
                 self.scales[device] = scales
-
-    def new_weight_warnings(self, coordinator: Coordinator, aggregation: Aggregation) -> list[str]:
-        """Return the new warnings about sample counts that give a device too much weight.
-
-        The counts are checked again only after a new device has joined.
-        """
-        known_device_count = len(coordinator.roster.samples)
-        if known_device_count <= self._checked_device_count:
-            return []
-        weighting = coordinator.weighting()
-        if not weighting:
-            return []
-
-        previous = self._weight_warnings
-        self._checked_device_count = known_device_count
-        self._weight_warnings = weighting.warnings(aggregation)
-        return [warning for warning in self._weight_warnings if warning not in previous]
 
     def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
         """Record the devices' build, and whether its floating-point results differ from ours.

@@ -79,6 +79,7 @@ _INFO_TEMPLATES = _STDOUT_TEMPLATES | {
     "started": "starting at round {round}",
     "arithmetic_match": "{devices}: floating-point results match the server's",
     "ready": "{devices} ready",
+    "samples": "device {device} now claims {samples:,} samples instead of {before:,}",
     "recovered": "restored the lost estimator state of device {device}",
     "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
     "long_round": "round {round}: still waiting for {devices} after {seconds:.0f} s",

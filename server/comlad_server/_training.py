@@ -20,6 +20,7 @@ from comlad_server._peers import Peers
 from comlad_server._recorder import Recorder, TimedRound
 from comlad_server._service import TrainingService
 from comlad_server._waiting import Waiter
+from comlad_server._weight_log import WeightLog
 from comlad_server._work import HookWorker
 from comlad_server.checkpoints import Checkpoints
 from comlad_server.result_files import Results, versions, write_experiment_file
@@ -45,7 +46,7 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
-        self._recorded_claims = session.coordinator.roster.samples  # as of the last closed round
+        self._weight_log = WeightLog(session.coordinator, experiment.aggregator, observe)
 
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
         session.hooks = [*session.hooks, *connections.hooks]
@@ -182,11 +183,8 @@ class TrainingRun:
 
     def _open_round(self) -> OpenRound:
         connections = self.connections
-        claims = connections.claims
-        coordinator = self._session.coordinator
-        coordinator.handle(events.Claimed(claims.samples))
-        aggregation = self._prepared.experiment.aggregator
-        connections.warn(claims.new_weight_warnings(coordinator, aggregation))
+        self._session.coordinator.handle(events.Claimed(connections.claims.samples))
+        self._weight_log.review()
 
         opened = self._session.open_round()
         connections.open(opened)
@@ -197,7 +195,8 @@ class TrainingRun:
         claims = connections.claims
         await self._worker.before_close()
         connections.count_traffic()
-        opened.samples = self._samples_to_record()
+        # A replay needs the counts that set the weights. A newer claim may not apply yet.
+        opened.samples = {**claims.samples, **self._session.coordinator.roster.samples}
         opened.held_out = dict(claims.held_out)
         opened.reports = claims.take_reports()
 
@@ -207,18 +206,6 @@ class TrainingRun:
         self._worker.closed(closed)
         connections.slow.note_expired_replies(closed)
         return closed
-
-    def _samples_to_record(self) -> dict[int, int]:
-        """Each device's latest claim, except that its first record has the count that it keeps.
-
-        A replay takes a device's weight from that record, so a second claim must not replace it.
-        """
-        samples = dict(self.connections.claims.samples)
-        first_claims = self._session.coordinator.roster.samples
-        for device in samples.keys() & (first_claims.keys() - self._recorded_claims.keys()):
-            samples[device] = first_claims[device]
-        self._recorded_claims = first_claims
-        return samples
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""

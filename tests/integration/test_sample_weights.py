@@ -138,7 +138,7 @@ def test_a_count_that_changes_during_its_first_round_is_replayed(tmp_path: Path)
         with server.devices([3]):
             summary = server.finish()
 
-    assert summary["weights"]["by_device"]["3"] == 5
+    assert summary["weights"]["by_device"]["3"] == 90
     assert summary["model_sha256"] == replayed(experiment, server.out, 1)
 
 
@@ -220,7 +220,7 @@ def test_a_device_without_samples_is_refused(
     assert server.count("ready") == 0
 
 
-def test_the_number_that_a_device_claims_after_it_reconnects_is_only_recorded(
+def test_the_number_that_a_device_claims_after_it_reconnects_becomes_its_weight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     endless = prepared(tmp_path, WEIGHTED, rounds=10**6)
@@ -236,7 +236,7 @@ def test_the_number_that_a_device_claims_after_it_reconnects_is_only_recorded(
     lines = claimed(server.out)
     change = lines.index([8, 12, 16, 5])
     assert lines == [[*SIZES]] * change + [[8, 12, 16, 5]] * (len(lines) - change)
-    assert summary["weights"]["by_device"]["3"] == 90
+    assert summary["weights"]["by_device"]["3"] == 5
     short = prepared(tmp_path, WEIGHTED, rounds=summary["rounds"])
     assert replayed(short, server.out, summary["rounds"]) == summary["model_sha256"]
 

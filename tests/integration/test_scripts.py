@@ -492,6 +492,23 @@ def test_a_site_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> 
     assert networked["model_sha256"] == simulated["model_sha256"]
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_weight_follows_the_current_count_of_its_script(engine: str) -> None:
+    tables = experiment("claim:1:1", count=2, rounds=2)
+
+    done = run(tables, engine)
+
+    first = fedavg_by_hand(count=2, rounds=1)
+    trained = [{name: np.array(value) for name, value in first.items()} for _ in range(2)]
+    for device, own in enumerate(trained):
+        train(own, *data_of(device))
+    expected = np.average([own["w"] for own in trained], axis=0, weights=[40, 130])
+    counts = [line["claimed"]["samples"] for line in read_rounds(Path(engine))]
+    assert done.returncode == 0, done.stderr
+    assert counts == [{"0": 40, "1": 45}, {"0": 40, "1": 130}]
+    np.testing.assert_allclose(np.load("final-0.npz")["w"], expected, rtol=1e-12)
+
+
 @pytest.mark.long
 def test_a_replay_keeps_the_count_of_a_rejected_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     decode = Replies._decode

@@ -33,6 +33,7 @@ class Coordinator:
         seed: The seed of the run, from which participants are drawn.
         samples: The sample counts that are already known, by device id.
         was_absent: For a resumed run, the devices that were absent at its checkpoint.
+        accepts_claims: False if `samples` are the server's own counts, which no device can change.
     """
 
     def __init__(
@@ -41,11 +42,14 @@ class Coordinator:
         seed: int,
         samples: Mapping[int, int] | None = None,
         was_absent: Set[int] | None = None,
+        *,
+        accepts_claims: bool = True,
     ) -> None:
         if policy.weigh is not None:
             policy = replace(policy, weigh=CachedWeigh(policy.weigh))
         self._policy = policy
         self._seed = seed
+        self._accepts_claims = accepts_claims
         self._now = 0.0
         self._roster = MutableRoster(samples or {})
         self._exchanges = Exchanges()
@@ -393,8 +397,7 @@ class Coordinator:
             case events.RolledBack():
                 self._on_rolled_back()
             case events.Claimed(samples):
-                if self._policy.weigh is not None:
-                    self._roster.add_sample_claims(samples)
+                self._on_claimed(samples)
             case events.Banned(device, reason, first_round):
                 self._roster.ban(device, Ban(reason, first_round))
                 self._apply_without_actions(events.Excluded(device, reason))
@@ -413,6 +416,18 @@ class Coordinator:
         if cohort is not None:
             no_longer_awaited = _apply_to_cohort(cohort, event)
             self._release(no_longer_awaited)
+
+    def _on_claimed(self, samples: Mapping[int, int]) -> None:
+        if self._policy.weigh is None or not self._accepts_claims:
+            return
+        accepted = () if self._cohort is None else self._cohort.accepted
+        known = self._roster.samples
+        claims = {
+            device: count
+            for device, count in samples.items()
+            if device not in accepted or device not in known
+        }
+        self._roster.set_samples(claims)
 
     def _on_planned(self) -> list[Action]:
         cohort = self._cohort

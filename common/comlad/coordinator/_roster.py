@@ -34,7 +34,7 @@ class Roster:
 
     @property
     def samples(self) -> Mapping[int, int]:
-        """The first sample count that each device has claimed; empty if updates are unweighted.
+        """The latest sample count that each device has claimed; empty if updates are unweighted.
 
         The mapping is never changed in place, so callers may keep it.
         """
@@ -74,8 +74,8 @@ class MutableRoster(Roster):
     def reinstate(self, device: int) -> None:
         self._suspended.discard(device)
 
-    def add_sample_claims(self, samples: Mapping[int, int]) -> None:
-        """Add the sample counts of new devices. A device cannot change its first claim."""
-        are_all_known = samples.keys() <= self._samples.keys()
+    def set_samples(self, samples: Mapping[int, int]) -> None:
+        """Add or replace the sample counts of these devices."""
+        are_all_known = samples.items() <= self._samples.items()
         if not are_all_known:
-            self._samples = {**samples, **self._samples}
+            self._samples = {**self._samples, **samples}

@@ -161,7 +161,11 @@ class Recovered:
 
 @dataclass(frozen=True, slots=True)
 class Claimed:
-    """The numbers of training samples that devices claim, by id. A device's first claim counts."""
+    """The numbers of training samples that devices claim, by id.
+
+    A claim replaces the device's earlier one, unless the open round has already accepted an update
+    of the device. That update was computed on the earlier samples.
+    """
 
     samples: Mapping[int, int]
 

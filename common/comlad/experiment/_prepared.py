@@ -126,7 +126,9 @@ class PreparedRun(LoadedRun):
         if samples is None and self.data.train:  # otherwise the devices claim their counts
             samples = self.samples
         policy = TallyPolicy(experiment.devices, self.method.aggregator, weighting_fn)
-        return Coordinator(policy, experiment.seed, samples, was_absent)
+        return Coordinator(
+            policy, experiment.seed, samples, was_absent, accepts_claims=experiment.has_site_data
+        )
 
     def hooks(
         self, coordinator: Coordinator, start: ServerState, saved: HookStates

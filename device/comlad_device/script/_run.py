@@ -106,7 +106,6 @@ class Run:
         self._round: Round | None = None
         self._has_final_model = False
         self._scores = Scores(model, keep_local, evaluate)
-        self._samples: int | None = None
         tensors = ModelTensors(model, keep_local, buffers)
 
         self._site = Site()
@@ -247,7 +246,7 @@ class Round:
 
         Args:
             samples: The size of the local training set. It is required with [problem] weights =
-                "samples", where the first count is the device's weight for the whole run.
+                "samples", where it sets the device's weight. It may change between rounds.
         """
         self._require_open("send")
         run = self._run
@@ -290,14 +289,7 @@ class Round:
             f"must be {SAMPLE_COUNT_REQUIREMENT}",
             hint,
         )
-
-        count = int(samples)
-        earlier = self._run._samples
-        self._run._samples = samples
-        if earlier is not None and earlier != count:
-            change = f"samples changed from {earlier} to {count}"
-            self._warn(f"{change}, but only the first count is used")
-        return count
+        return int(samples)
 
     def _require_open(self, method: str) -> None:
         if not self.is_open:

@@ -273,10 +273,10 @@ class TestWeights:
     def test_are_unknown_before_the_first_claim(self) -> None:
         assert weighted(samples=()).coordinator.weighting() is None
 
-    def test_are_the_first_claimed_sample_counts(self) -> None:
-        driver = weighted(SAMPLES[:4])
-        driver.handle(events.Claimed({0: 1, 4: 10}))
-        driver.handle(events.Claimed({4: 99}))
+    def test_are_the_latest_claimed_sample_counts(self) -> None:
+        driver = weighted((1, *SAMPLES[1:4]))
+        driver.handle(events.Claimed({0: 30, 4: 99}))
+        driver.handle(events.Claimed({4: 10}))
 
         weighting = driver.coordinator.weighting()
 
@@ -284,11 +284,18 @@ class TestWeights:
         assert weighting.weights == dict(enumerate(SAMPLES))
         assert f_and_weights(replied(driver, 5)) == (30, [*SAMPLES])
 
+    def test_of_an_accepted_update_cannot_be_changed(self) -> None:
+        driver = replied(weighted(), 4)
+
+        driver.handle(events.Claimed({0: 1, 4: 5}))
+
+        assert driver.coordinator.roster.samples == {0: 30, 1: 25, 2: 20, 3: 15, 4: 5}
+
     def test_are_recomputed_only_after_a_new_claim(self) -> None:
         driver = weighted(SAMPLES[:4])
         first = driver.coordinator.weighting()
 
-        driver.handle(events.Claimed({0: 1}))
+        driver.handle(events.Claimed({0: 30}))
         assert driver.coordinator.weighting() is first
 
         driver.handle(events.Claimed({4: 10}))

@@ -137,11 +137,11 @@ def test_counts_that_the_server_measures_are_not_capped() -> None:
     assert tuple(weighting.weights.values()) == SAMPLES
 
 
-def test_the_first_claim_counts_even_after_a_resume() -> None:
-    prepared = weighted()
+def test_the_latest_claim_counts_after_a_resume() -> None:
+    prepared = weighted("mean", {"tolerate": 0, "cap": None})
     snapshot = None
 
-    for samples, values in ((SAMPLES, [1] * 5), ((*SAMPLES[:4], 10**6), [1, 1, 1, 1, 1e9])):
+    for samples, values in ((SAMPLES, [1] * 5), ((1, 1, 1, 1, 96), [0, 0, 0, 0, 100])):
         session = Session(prepared, snapshot)
         opened = session.open_round()
         session.coordinator.handle(events.Claimed(dict(enumerate(samples))))
@@ -150,7 +150,16 @@ def test_the_first_claim_counts_even_after_a_resume() -> None:
         session.record(session.close_round(opened))
         snapshot = session.snapshot()
 
-    assert session.state.model[0] == pytest.approx(2)
+    assert session.state.model[0] == pytest.approx(1 + 96)
+
+
+def test_a_claim_does_not_replace_a_count_that_the_server_has_measured() -> None:
+    problem = {"kind": "softmax-regression", "data": "iris", "weights": "samples", "sizes": SAMPLES}
+    coordinator = weighted("mean", problem=problem).coordinator()
+
+    coordinator.handle(events.Claimed({4: 10**6}))
+
+    assert tuple(coordinator.roster.samples.values()) == SAMPLES
 
 
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])

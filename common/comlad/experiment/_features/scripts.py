@@ -13,6 +13,7 @@ from comlad.experiment._loaded import Feature, Hooks, HookStates
 from comlad.method import SAMPLES_TRAILER_BYTES, Method
 from comlad.problems import ExternalObjective
 from comlad.rounds import RoundHook, ServerState
+from comlad.runs import Participation
 
 
 class TrainingScripts(Feature):
@@ -53,7 +54,7 @@ class TrainingScripts(Feature):
 
 
 class _SampleCounts(RoundHook):
-    """Reads the sample count at the end of each reply. A device's first count is its weight.
+    """Reads the sample count at the end of each reply. A device's latest count sets its weight.
 
     Other devices report their count when they join, but a script knows its count only once it has
     trained.
@@ -64,6 +65,10 @@ class _SampleCounts(RoundHook):
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._recorded = coordinator.roster.samples  # the counts when the last round closed
+        self._replayed: Mapping[int, int] = {}  # in a replay, the counts of the open round
+
+    def replay(self, recorded: Participation) -> None:
+        self._replayed = recorded.samples
 
     def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
         trailer = indices[-SAMPLES_TRAILER_BYTES:]
@@ -71,6 +76,7 @@ class _SampleCounts(RoundHook):
         if len(trailer) < SAMPLES_TRAILER_BYTES or not is_sample_count(count):
             reason = f"the reply must end with its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
             raise MessageError(reason, key="indices")
+        count = self._replayed.get(device, count)
         self._coordinator.handle(events.Claimed({device: count}))
         return indices[:-SAMPLES_TRAILER_BYTES]
 
