@@ -150,10 +150,10 @@ class Totals:
     def row(self, record: RoundRecord) -> dict[str, float]:
         """Flat numbers for tables and plots, after `record` has been added; NaN if not finite.
 
-        The reply counts are those of this round. The seconds and bytes are cumulative.
+        The reply counts are those of this round. The seconds and bytes are cumulative. A metric
+        gets the prefix "metric_" if its name is taken.
         """
-        measured = {"rounds": self.rounds, **record.metrics, "update_norm": record.update_norm}
-        row = {name: math.nan if value is None else value for name, value in measured.items()}
+        row: dict[str, float | None] = {"update_norm": record.update_norm}
         for kind, ids in record.replies_by_kind(self.devices).items():
             row[kind] = len(ids)
         for direction, layers in self.bytes.items():
@@ -162,7 +162,14 @@ class Totals:
         row["seconds"] = self.seconds
         if self.simulated_seconds is not None:
             row["simulated_seconds"] = self.simulated_seconds
-        return row
+
+        # A user's metric may have the name of one of these columns.
+        metrics = {
+            f"metric_{name}" if name in row or name == "rounds" else name: value
+            for name, value in record.metrics.items()
+        }
+        row = {"rounds": self.rounds, **metrics, **row}
+        return {name: math.nan if value is None else value for name, value in row.items()}
 
     def summary(self) -> dict[str, Any]:
         """The keys of summary.json about bytes and replies."""

@@ -6,7 +6,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from select import select
@@ -14,9 +14,17 @@ from socket import socket
 from typing import Any, Literal
 
 from comlad.config import read_toml, require_packages
-from comlad.errors import ConfigError
+from comlad.errors import ComladError, ConfigError
 from comlad.process.portability import require_posix
-from comlad.runs import REPLY_KINDS, RunReader, read_summary, site_metrics, translate_read_errors
+from comlad.runs import (
+    REPLY_KINDS,
+    SITE_PREFIX,
+    RunReader,
+    read_summary,
+    site_metrics,
+    translate_read_errors,
+)
+from comlad_lab.view.mlflow_names import MlflowNames
 from comlad_server.side_process import SideProcess, run_side_process
 
 logger = logging.getLogger(__name__)
@@ -24,6 +32,8 @@ logger = logging.getLogger(__name__)
 # How long a tracker may take to store the last rounds.
 _FLUSH_TIMEOUT_S = 30.0
 _POLL_S = 0.5
+# The number of batches that MLflow may have in transit before their results are checked.
+_MAX_PENDING_BATCHES = 1000
 # This suffix marks comlad's TensorBoard files, so that logging a run again replaces only those.
 _EVENT_FILE_SUFFIX = ".comlad"
 
@@ -55,6 +65,7 @@ def track(directories: Sequence[Path], kind: Kind, follow: bool = False) -> None
 
     Raises:
         ConfigError: The tracker is not installed, or a directory has neither a run nor a study.
+        ComladError: MLflow has not stored all metrics.
     """
     check_installed(kind, "--to")
     for directory in directories:
@@ -139,7 +150,7 @@ def _with_group_prefix(name: str) -> str:
 
     TensorBoard expands only the first two groups. With these prefixes, those are accuracy and loss.
     """
-    if name.endswith("_bytes"):
+    if name.endswith("_bytes") and not name.startswith(SITE_PREFIX):
         return f"traffic/{name}"
     return f"replies/{name}" if name in REPLY_KINDS else name
 
@@ -249,7 +260,8 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
     if hides_torch:
         sys.modules["torch"] = None  # type: ignore[assignment]
     try:
-        from tensorboardX import SummaryWriter
+        from tensorboardX.event_file_writer import EventsWriter
+        from tensorboardX.proto.event_pb2 import Event
         from tensorboardX.proto.summary_pb2 import Summary
         from tensorboardX.summary import hparams
     finally:
@@ -260,18 +272,20 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
         timestamp = run.started + values["seconds"]  # so "relative" time is training time
         scalars = [Summary.Value(tag=name, simple_value=value) for name, value in values.items()]
         # One event for all values is several times faster than one add_scalar call per value.
-        writer.file_writer.add_summary(Summary(value=scalars), rounds, timestamp)
+        writer.write_event(Event(summary=Summary(value=scalars), step=rounds, wall_time=timestamp))
+        writer.flush()
 
     for earlier in run.directory.glob(f"events.out.tfevents.*{_EVENT_FILE_SUFFIX}"):
         earlier.unlink()
-    with SummaryWriter(
-        str(run.directory), flush_secs=5, filename_suffix=_EVENT_FILE_SUFFIX
-    ) as writer:
+    run.directory.mkdir(parents=True, exist_ok=True)
+    # SummaryWriter would write in a thread, whose errors never reach the caller.
+    writer = EventsWriter(str(run.directory.absolute() / "events"), _EVENT_FILE_SUFFIX)
+    with closing(writer):
         # Write the hyperparameters directly, because add_hparams would start a second run. The
         # first summary is skipped: it fixes the parameter and metric names, which may differ
         # between runs. Without it, TensorBoard collects the names from all runs.
         for summary in hparams(run.parameters, {})[1:]:
-            writer.file_writer.add_summary(summary)
+            writer.write_event(Event(summary=summary, wall_time=run.started))
         yield str(run.directory), log
 
 
@@ -279,18 +293,43 @@ def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
 def _mlflow(run: TrackedRun) -> Iterator[Tracker]:
     import mlflow
 
+    def announce(name: str, new_name: str) -> None:
+        print(f"mlflow: logging {name!r} as {new_name!r}", flush=True)
+
+    metric_names = MlflowNames(announce)
+    pending: list[Any] = []
+
     def log(rounds: int, values: dict[str, float]) -> None:
-        # Asynchronous logging sends the metrics in batches.
-        mlflow.log_metrics(values, step=rounds, synchronous=False)
+        # Asynchronous logging merges the rounds into few requests.
+        metrics = metric_names.renamed(values)
+        pending.append(mlflow.log_metrics(metrics, step=rounds, synchronous=False))
+        if len(pending) >= _MAX_PENDING_BATCHES:
+            _wait_for_batches(pending)
 
     mlflow_run = mlflow.start_run(run_name=run.name)
-    mlflow.log_params(run.parameters)
-    location = f"run {mlflow_run.info.run_id} at {mlflow.get_tracking_uri()}"
+    status = "FAILED"
     try:
-        yield location, log
+        mlflow.log_params(MlflowNames(announce).renamed(run.parameters), synchronous=True)
+        yield f"run {mlflow_run.info.run_id} at {mlflow.get_tracking_uri()}", log
+        _wait_for_batches(pending)
+        status = "FINISHED"
+    except KeyboardInterrupt:  # the usual end of --follow
+        status = "KILLED"
+        raise
     finally:
         mlflow.flush_async_logging()
-        mlflow.end_run()
+        mlflow.end_run(status)
+
+
+def _wait_for_batches(pending: list[Any]) -> None:
+    """Empty a list of MLflow's operations. Unless they are awaited, MLflow only logs a failure."""
+    try:
+        while pending:
+            pending.pop(0).wait()
+    except Exception as error:
+        reason = " ".join(str(error).split())
+        fix = "check the tracking server, and run comlad track again"
+        raise ComladError(f"MLflow has not stored all metrics ({reason}); {fix}") from error
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from comlad_lab.view.track import track_run
 # A fake MLflow that records its calls in the file "calls" next to it.
 MLFLOW = """
 import json
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,11 +26,21 @@ def start_run(run_name):
     call("start", run_name)
     return SimpleNamespace(info=SimpleNamespace(run_id="1"))
 
-def log_params(parameters): call("parameters", parameters)
-def log_metrics(values, step, synchronous): call("metrics", step, values)
+def log_metrics(values, step, synchronous):
+    def wait():
+        if is_lost:
+            raise RuntimeError("the batch is lost")
+
+    # Like MLflow, drop the whole batch, and tell only a caller who waits for it.
+    is_lost = os.environ.get("LOST_STEP") == str(step) or any("@" in name for name in values)
+    if not is_lost:
+        call("metrics", step, values)
+    return SimpleNamespace(wait=wait)
+
+def log_params(parameters, synchronous): call("parameters", parameters)
 def get_tracking_uri(): return "here"
 def flush_async_logging(): call("flush")
-def end_run(): call("end")
+def end_run(status): call("end", status)
 """
 
 Calls = Callable[[], list[list[Any]]]
@@ -85,7 +96,58 @@ def test_writes_a_finished_run(run: Callable[..., Path], calls: Calls) -> None:
         *("loss", "update_norm", "seconds"),
         *("replies", "traffic"),
     }
-    assert [flush, end] == [["flush"], ["end"]]
+    assert [flush, end] == [["flush"], ["end", "FINISHED"]]
+
+
+def test_writes_site_metrics_of_any_name(
+    run: Callable[..., Path], calls: Calls, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = run() / "rounds.jsonl"
+    sites = {"acc@5": 1.0, "acc_at_5": 2.0, "model_bytes": 3.0}
+    added = {"sites": sites, "metrics": {"rounds": 4.0, "seconds": 5.0}}
+    lines = [json.dumps(json.loads(line) | added) for line in file.read_text().splitlines()]
+    file.write_text("\n".join(lines) + "\n")
+
+    comlad(["track", str(file.parent), "--to", "mlflow"])
+
+    of_server, of_sites = (values for _, step, values in calls()[2:-2] if step == 1)
+    expected = {"site_acc_at_5_2": 1.0, "site_acc_at_5": 2.0, "site_model_bytes": 3.0}
+    assert expected.items() <= of_sites.items()
+    assert (of_server["metric_rounds"], of_server["metric_seconds"]) == (4.0, 5.0)
+    assert capsys.readouterr().out.count("'site_acc@5' as 'site_acc_at_5_2'") == 1
+
+
+def test_fails_if_mlflow_loses_a_batch(
+    run: Callable[..., Path],
+    calls: Calls,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("LOST_STEP", "4")
+
+    with pytest.raises(SystemExit) as exit:
+        comlad(["track", str(run()), "--to", "mlflow"])
+
+    assert exit.value.code == 1
+    assert "MLflow has not stored all metrics (the batch is lost)" in capsys.readouterr().err
+    assert calls()[-1] == ["end", "FAILED"]
+
+
+def test_fails_if_tensorboard_cannot_write_an_event(
+    run: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("tensorboardX", reason="NOT TESTED: TensorBoard, no tensorboardX")
+
+    def write(_: object, data: bytes) -> None:
+        if b"update_norm" in data:
+            raise OSError("No space left on device")
+
+    monkeypatch.setattr("tensorboardX.record_writer.RecordWriter.write", write)
+
+    with pytest.raises(SystemExit) as exit:
+        comlad(["track", str(run())])
+
+    assert exit.value.code == 1
 
 
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
