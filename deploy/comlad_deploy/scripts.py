@@ -27,7 +27,10 @@ _JOIN_WARNING_S = 60.0
 
 def script_environment(devices: Devices, device: int) -> dict[str, str]:
     """The environment of a script on a machine that runs all devices."""
-    return process_environment() | {
+    environment = process_environment()
+    if "WORLD_SIZE" in environment:  # the scripts are not ranks of the job that runs comlad
+        environment |= {"WORLD_SIZE": "1", "RANK": "0"}
+    return environment | {
         "COMLAD_DEVICE": str(device),
         "COMLAD_DEVICE_COUNT": str(devices.count),
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # as with torchrun

@@ -5,6 +5,7 @@ as `checkpoint_wrapper` give one tensor different names in `state_dict` and `nam
 entries of a dict are classified by their names and dtypes.
 """
 
+import sys
 from collections.abc import Hashable, Iterable, Mapping, MutableMapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -46,9 +47,10 @@ def classify(model: Any, buffers: Iterable[str] | None) -> ClassifiedTensors:
 
 
 def _classify_module(model: Any) -> ClassifiedTensors:
+    wrapped = _wrapped_module_paths(model)
     # `state_dict` comes first, because it makes FSDP2 replace gathered parameters with the shards.
-    saved = _tensors_by_name(model.state_dict(keep_vars=True).items())
-    parameters = _tensors_by_name(model.named_parameters(remove_duplicate=False))
+    saved = _tensors_by_name(model.state_dict(keep_vars=True).items(), wrapped)
+    parameters = _tensors_by_name(model.named_parameters(remove_duplicate=False), wrapped)
     parameters_by_identity = {_identity(tensor): tensor for tensor in parameters.values()}
     parameter_ids = {id(tensor) for tensor in parameters.values()}
 
@@ -101,9 +103,36 @@ def _classify_dict(model: Mapping[str, Any], buffers: Iterable[str] | None) -> C
     return ClassifiedTensors(tensors, buffer_names=buffer_names, frozen_names=set())
 
 
-def _tensors_by_name(entries: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Keep the entries that are tensors, without the prefix that torch.compile adds to names."""
-    return {name.replace("_orig_mod.", ""): value for name, value in entries if is_torch(value)}
+def _wrapped_module_paths(model: Any) -> list[str]:
+    """The name prefixes of the DistributedDataParallel wrappers in a model, outermost first.
+
+    Raises:
+        ConfigError: The model uses the first version of FSDP, whose `state_dict` returns copies.
+    """
+    ddp_type = getattr(sys.modules.get("torch.nn.parallel"), "DistributedDataParallel", ())
+    fsdp_type = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+
+    paths = []
+    for path, module in model.named_modules(remove_duplicate=False):
+        if isinstance(module, fsdp_type):
+            message = "FullyShardedDataParallel (FSDP1) is not supported; use fully_shard (FSDP2)"
+            raise ConfigError(message, key="model", code="wrong-type")
+        if isinstance(module, ddp_type):
+            paths.append(f"{path}." if path else "")
+    return paths
+
+
+def _tensors_by_name(entries: Iterable[tuple[str, Any]], wrapped: list[str]) -> dict[str, Any]:
+    """Keep the entries that are tensors, under the names that they have in the plain model."""
+    return {_plain_name(name, wrapped): value for name, value in entries if is_torch(value)}
+
+
+def _plain_name(name: str, wrapped: list[str]) -> str:
+    """Remove what DistributedDataParallel and torch.compile add to a name."""
+    for path in reversed(wrapped):
+        if name.startswith(f"{path}module."):
+            name = path + name.removeprefix(f"{path}module.")
+    return name.replace("_orig_mod.", "")
 
 
 def _to_real_tensor(name: object, value: Any) -> Any:

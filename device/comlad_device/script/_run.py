@@ -13,8 +13,8 @@ from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, total_size, views
 from comlad_device.script._guards import Guards
+from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
-from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
@@ -42,6 +42,9 @@ def join(
 
     If `comlad run`, `comlad-device` or `comlad-byzantine` has started the script, its options take
     precedence over the arguments that describe the connection.
+
+    In a `torch.distributed` job, all ranks form one device. Every rank must call this function with
+    the same arguments, and run the same loop. The model may use DDP or FSDP2.
 
     Args:
         model: A PyTorch module on any accelerator, or a dict of numpy arrays. It is updated in
@@ -105,12 +108,12 @@ class Run:
         self._buffer_patterns = buffers
         self._round: Round | None = None
         self._has_final_model = False
-        self._scores = Scores(model, keep_local, evaluate)
-        tensors = ModelTensors(model, keep_local, buffers)
 
-        self._site = Site()
+        self._site = find_site(options)
         self._cleanup = ExitStack()
         try:
+            self._scores = Scores(model, keep_local, evaluate)
+            tensors = ModelTensors(model, keep_local, buffers)
             self._site.connect(self._cleanup)
             self._site.send("join", **options)
             welcome = self._site.receive().fields
@@ -131,7 +134,8 @@ class Run:
         layout = self._layout
         tensors.check(layout)
         for warning in _layout_warnings(tensors, layout):
-            logger.warning("comlad: device %d: %s", self.device, warning)
+            if self._site.is_leader:
+                logger.warning("comlad: device %d: %s", self.device, warning)
 
         weights = self._site.zeros(layout.parameters, layout.dtype)
         self._site.read_into(tensors, layout.parameters, weights)
@@ -195,7 +199,7 @@ class Run:
     def _close(self, error: BaseException | None) -> None:
         with self._cleanup:
             if self._has_final_model:
-                self._site.leave("reply", metrics=self._scores.take())
+                self._site.leave(error, "reply", metrics=self._scores.take())
                 return
 
             if error is None:
@@ -204,7 +208,7 @@ class Run:
             else:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
-            self._site.leave("error", reason=f"the script{where} {reason}")
+            self._site.leave(error, "error", reason=f"the script{where} {reason}")
 
     def _tensors(self) -> ModelTensors:
         """Look up the model's tensors and check them again, since the script may change them."""
@@ -245,12 +249,17 @@ class Round:
         NaN or infinity is dropped with a warning.
 
         Args:
-            samples: The size of the local training set. It is required with [problem] weights =
-                "samples", where it sets the device's weight. It may change between rounds.
+            samples: The size of the site's training set, which covers all of its ranks. It is
+                required with [problem] weights = "samples", where it sets the device's weight. It
+                may change between rounds.
         """
         self._require_open("send")
+        if not self._agree_to_end(skip_reason=None):
+            return
+
         run = self._run
         layout = run._layout
+        check_all_ranks_joined(run._site)
         tensors = run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
 
@@ -262,8 +271,9 @@ class Round:
 
         name = run._site.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
-            self.skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
+            self._skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
             return
+        run._site.check_replicas(tensors)
         for warning in run._guards.warnings(tensors, self._start, change):
             self._warn(warning)
         self._reply(change, buffers, samples=count)
@@ -271,6 +281,22 @@ class Round:
     def skip(self, reason: str = "") -> None:
         """End the round without an update; the server does not wait for one. Logs the reason."""
         self._require_open("skip")
+        self._agree_to_end(skip_reason=reason)
+
+    def _agree_to_end(self, skip_reason: str | None) -> bool:
+        """Return True if all ranks send an update. If any rank skips the round, all of them do."""
+        reasons = self._run._site.exchange(skip_reason)
+        skipping = [rank for rank, reason in enumerate(reasons) if reason is not None]
+        if not skipping:
+            return True
+
+        reason = reasons[skipping[0]] or ""
+        if len(skipping) < len(reasons):
+            reason = f"rank {skipping[0]} has skipped the round: {reason}".removesuffix(": ")
+        self._skip(reason)
+        return False
+
+    def _skip(self, reason: str) -> None:
         if reason:
             self._warn(f"{reason}; the run continues without this update")
         self._reply()
@@ -297,7 +323,8 @@ class Round:
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
 
     def _warn(self, text: str) -> None:
-        logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
+        if self._run._site.is_leader:
+            logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
 
 
 def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | None:

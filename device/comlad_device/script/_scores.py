@@ -19,6 +19,7 @@ from comlad.errors import ConfigError
 from comlad.runs import LOCAL_PREFIX
 from comlad.tensors import is_torch, named_numbers, to_numpy
 from comlad.wire import check_metrics
+from comlad_device.script._sharded import local_shard
 from comlad_device.script._side_effects import without_side_effects
 from comlad_device.script._tensors import ModelTensors
 
@@ -62,12 +63,12 @@ class Scores:
         """Call the evaluation function on the model, which must hold the global weights.
 
         The caller must load the shared tensors again, because the function may have changed them.
-        Only the leader's result counts.
+        Only the leader's result is sent, so the other ranks may return None.
         """
         assert self._evaluate is not None
         with without_side_effects(self._model, self._keep_local):
             metrics = self._evaluate(self._model)
-        if is_leader:
+        if is_leader or metrics is not None:
             self._add(named_numbers(metrics))
 
     def loaded(self, *, is_global: bool) -> None:
@@ -142,7 +143,5 @@ def _local_name(name: str) -> str:
 
 def _checksum(tensor: Any) -> int:
     if is_torch(tensor):
-        if hasattr(tensor, "to_local"):  # a sharded tensor
-            tensor = tensor.to_local()
-        tensor = tensor.detach().to_dense()
+        tensor = local_shard(tensor).detach().to_dense()
     return zlib.crc32(np.ascontiguousarray(to_numpy(tensor)).tobytes())

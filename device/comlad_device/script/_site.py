@@ -27,6 +27,11 @@ T = TypeVar("T")
 
 # The time that the device process gets to deliver the last metrics after the script has left.
 _EXIT_S = 30.0
+_UNUSABLE_INVITATION = (
+    "cannot connect to the comlad process that has started this script. It accepts one connection, "
+    "from its own host. Ranks of one site must import torch before comlad.join, and rank 0 must "
+    "run on that host. To use --max-restarts, run torchrun without comlad-device"
+)
 
 
 class Site:
@@ -65,8 +70,15 @@ class Site:
         """Wait for the device's next message. Every rank receives its event and its fields."""
         return self._read_message()
 
-    def leave(self, event: str, **fields: Any) -> None:
-        """Send the last message, if the device is still there."""
+    def leave(self, error: BaseException | None, event: str, /, **fields: Any) -> None:
+        """Send the last message, if the device is still there.
+
+        Args:
+            error: The exception with which this process leaves, if any.
+
+        Raises:
+            ComladError: The `error` only results from an earlier failure of a different rank.
+        """
         if self._channel is not None:
             with suppress(OSError):
                 self._channel.send(event, **fields)
@@ -82,6 +94,9 @@ class Site:
     def read_into(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
         """Copy the shared tensors into the leader's flat vector, and return that vector."""
         return tensors.read_into(shapes, vector)
+
+    def check_replicas(self, tensors: ModelTensors) -> None:
+        """Warn if the ranks have trained different values of a parameter that they all hold."""
 
     def decide(self, function: Callable[[], T]) -> T:
         """Call a function on the leader only, and return its small result on every rank."""
@@ -117,7 +132,10 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
     if not invitation:
         invitation = _start_device(cleanup)
 
-    channel = ScriptChannel.connect(invitation)
+    try:
+        channel = ScriptChannel.connect(invitation)
+    except (EOFError, OSError) as error:
+        raise ComladError(_UNUSABLE_INVITATION, code="unavailable") from error
     cleanup.callback(channel.close)
     # Close the channel in forked workers, which would keep it open after the script is killed.
     if hasattr(os, "register_at_fork"):

@@ -2,14 +2,12 @@
 
 A model is a PyTorch module, or a dict of numpy arrays or PyTorch tensors. Its tensors are looked up
 on every use, because moving a module to an accelerator replaces its buffers. PyTorch is never
-imported here.
+imported here. Reading a sharded tensor is a collective, in which all ranks must take part.
 """
 
 import sys
 import zlib
 from collections.abc import Iterable, Iterator
-from os import PathLike
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -21,44 +19,16 @@ from comlad.tensors import (
     Shapes,
     is_floating,
     is_torch,
-    save_tensors,
     to_numpy,
     views,
 )
 from comlad_device.script._classification import classify, matching_names
+from comlad_device.script._sharded import assign, full_value
 
 _RECREATE_HINT = (
     "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
 )
 _CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
-
-
-def save_initial(
-    model: Any,
-    path: str | PathLike[str],
-    *,
-    keep_local: Iterable[str] = (),
-    buffers: Iterable[str] | None = None,
-) -> None:
-    """Write the initial model for `[problem] kind = "external"` as a safetensors file.
-
-    The file contains the tensors that devices send to the server, and records which of them are
-    buffers. Tied weights are stored once. Frozen parameters and local tensors are left out.
-
-    Args:
-        model: A PyTorch module, or a dict of numpy arrays.
-        path: The file to write.
-        keep_local: Patterns such as "head.*" for the names of the tensors that stay on each device.
-            Pass the same patterns to `comlad.join`.
-        buffers: For a dict, patterns for the names of its buffers, as in `comlad.join`.
-
-    Raises:
-        ConfigError: The model has an unsupported type, or a pattern matches no tensor.
-    """
-    tensors = ModelTensors(model, keep_local, buffers)
-    first_names = [names[0] for names in tensors.sent_names]
-    sent = {name: tensors.by_name[name] for name in first_names}
-    save_tensors(Path(path), sent, tensors.buffers & sent.keys(), tensors.frozen_checksum())
 
 
 class ModelTensors:
@@ -152,7 +122,7 @@ class ModelTensors:
             values = view if is_floating(tensor) else np.asarray(np.rint(view))
 
             if is_torch(tensor):
-                tensor.detach().copy_(sys.modules["torch"].from_numpy(values))
+                assign(tensor, sys.modules["torch"].from_numpy(values))
             elif self._can_write_in_place(name):
                 tensor[...] = values
             elif hasattr(self._model[name], "assign"):  # a variable of Keras or TensorFlow
@@ -179,7 +149,7 @@ class ModelTensors:
         """
         for name, view in views(shapes, vector):
             if name not in self.local:
-                view[...] = to_numpy(self.by_name[name])
+                view[...] = to_numpy(full_value(self.by_name[name]))
         return vector
 
     def frozen_checksum(self) -> int | None:
@@ -190,7 +160,7 @@ class ModelTensors:
 
         checksum = 0
         for name in names:
-            for part in plain_parts(self.by_name[name]):
+            for part in plain_parts(full_value(self.by_name[name])):
                 leading_values = to_numpy(part.reshape(-1)[:_CHECKED_VALUES])
                 checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
         return checksum

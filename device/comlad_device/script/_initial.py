@@ -1,0 +1,53 @@
+"""`comlad.save_initial`: write the model that the server starts from."""
+
+from collections.abc import Iterable
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+from comlad.tensors import save_tensors
+from comlad_device.script._launch import process_group_rank, wait_for_ranks
+from comlad_device.script._sharded import full_value, is_sharded
+from comlad_device.script._tensors import ModelTensors
+
+
+def save_initial(
+    model: Any,
+    path: str | PathLike[str],
+    *,
+    keep_local: Iterable[str] = (),
+    buffers: Iterable[str] | None = None,
+) -> None:
+    """Write the initial model for `[problem] kind = "external"` as a safetensors file.
+
+    The file contains the tensors that devices send to the server, and records which of them are
+    buffers. Tied weights are stored once. Frozen parameters and local tensors are left out.
+
+    In a `torch.distributed` job, only rank 0 writes the file. If the model is sharded, every rank
+    must call this function.
+
+    Args:
+        model: A PyTorch module, or a dict of numpy arrays.
+        path: The file to write.
+        keep_local: Patterns such as "head.*" for the names of the tensors that stay on each device.
+            Pass the same patterns to `comlad.join`.
+        buffers: For a dict, patterns for the names of its buffers, as in `comlad.join`.
+
+    Raises:
+        ConfigError: The model has an unsupported type, or a pattern matches no tensor.
+    """
+    tensors = ModelTensors(model, keep_local, buffers)
+    if any(is_sharded(tensor) for tensor in tensors.by_name.values()):
+        wait_for_ranks("comlad.save_initial")
+
+    is_writer = process_group_rank() == 0
+    sent = {}
+    for name, *_ in tensors.sent_names:
+        tensor = tensors.by_name[name]
+        whole = full_value(tensor)
+        if is_writer:  # the whole of a sharded model may fit only into host memory
+            sent[name] = whole.cpu() if is_sharded(tensor) else whole
+    frozen = tensors.frozen_checksum()
+
+    if is_writer:
+        save_tensors(Path(path), sent, tensors.buffers & sent.keys(), frozen)

@@ -1,0 +1,116 @@
+"""Notice when the ranks of a site disagree, since only the values of rank 0 reach the server."""
+
+import logging
+import math
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from comlad.errors import ConfigError
+from comlad.runs import LOCAL_PREFIX
+from comlad.tensors import to_numpy
+from comlad_device.script._sharded import local_shard, shard_position
+from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.ranks._group import RankGroup
+
+logger = logging.getLogger("comlad")
+
+_CHECKED_VALUES = 1024  # about this many values of each parameter are compared
+_METRIC_TOLERANCE = 1e-4  # relative; different GPUs may round differently
+
+
+class Agreement:
+    """Compares messages and weights between the ranks. Each warning is logged once, by rank 0."""
+
+    def __init__(self, group: RankGroup) -> None:
+        self._group = group
+        self._has_warned_of_metrics = False
+        self._has_warned_of_replicas = False
+
+    def check_message(self, event: str, fields: Mapping[str, Any]) -> None:
+        """Compare the message that each rank would send; all ranks must call this.
+
+        Raises:
+            ConfigError: The ranks pass different sample counts, or different options to `join`.
+        """
+        messages = self._group.exchange(f"send {event!r}", dict(fields))
+        if event == "ready":
+            _check_options(messages)
+        elif event == "reply":
+            _check_samples([message.get("samples") for message in messages])
+            self._check_metrics([message["metrics"] for message in messages])
+
+    def check_replicas(self, tensors: ModelTensors) -> None:
+        """Warn if ranks hold different copies of a shared parameter; all ranks must call this."""
+        if self._has_warned_of_replicas:
+            return
+
+        names = [names[0] for names in tensors.sent_names if names[0] not in tensors.buffers]
+        own = {name: _fingerprint(tensors.by_name[name]) for name in names}
+        fingerprints = self._group.exchange("compare weights", own)
+
+        first_checksums: dict[tuple[str, tuple[int, ...]], int] = {}
+        for rank, by_name in enumerate(fingerprints):
+            for name, (position, checksum) in by_name.items():
+                if first_checksums.setdefault((name, position), checksum) != checksum:
+                    self._has_warned_of_replicas = True
+                    self._warn(
+                        f"the ranks have trained different values of {name!r}, and those of rank "
+                        f"{rank} are not sent; wrap the model in DistributedDataParallel or "
+                        "fully_shard, and call the wrapped model in the training loop"
+                    )
+                    return
+
+    def _check_metrics(self, metrics: Sequence[Mapping[str, float]]) -> None:
+        if self._has_warned_of_metrics:
+            return
+
+        for rank, reported in enumerate(metrics):
+            for name, value in reported.items():
+                sent = metrics[0].get(name)
+                # A local metric, such as the training loss, selects nothing and may well differ.
+                if not name.startswith(LOCAL_PREFIX) and not _is_same_metric(value, sent):
+                    self._has_warned_of_metrics = True
+                    on_leader = "missing" if sent is None else f"{sent:.6g}"
+                    self._warn(
+                        f"the metric {name!r} is {value:.6g} on rank {rank}, but {on_leader} on "
+                        "rank 0, and only rank 0 is reported; combine the ranks' results first, "
+                        "for example with torch.distributed.all_reduce"
+                    )
+                    return
+
+    def _warn(self, text: str) -> None:
+        if self._group.rank == 0:
+            logger.warning("comlad: %s", text)
+
+
+def _check_options(messages: Sequence[Mapping[str, Any]]) -> None:
+    for rank, message in enumerate(messages):
+        if message != messages[0]:
+            problem = f"ranks 0 and {rank} pass different arguments to comlad.join"
+            fix = "pass evaluate=, state= and keep_local= on every rank or on none"
+            raise ConfigError(f"{problem}; {fix}", code="mismatch")
+
+
+def _check_samples(counts: Sequence[int | None]) -> None:
+    for rank, count in enumerate(counts):
+        if count != counts[0]:
+            problem = f"samples is {counts[0]} on rank 0, but {count} on rank {rank}"
+            fix = "pass the size of the site's whole training set on every rank"
+            raise ConfigError(f"{problem}; {fix}", key="samples", code="mismatch")
+
+
+def _is_same_metric(value: float, sent: float | None) -> bool:
+    if sent is None:
+        return False
+    return math.isclose(value, sent, rel_tol=_METRIC_TOLERANCE) or math.isnan(sent)
+
+
+def _fingerprint(tensor: Any) -> tuple[tuple[int, ...], int]:
+    """The position of this rank's shard, and a CRC-32 of evenly spaced values in it."""
+    values = local_shard(tensor).reshape(-1)
+    step = len(values) // _CHECKED_VALUES | 1  # an odd step visits the columns of a matrix in turn
+    sample = np.ascontiguousarray(to_numpy(values[::step]))
+    return shard_position(tensor), zlib.crc32(sample.tobytes())

@@ -1,0 +1,69 @@
+"""Bring the ranks together in `comlad.join`, and check that they form one site."""
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from comlad.errors import ConfigError
+from comlad_device.script._channel import INVITATION
+from comlad_device.script._site import Site
+from comlad_device.script.ranks._group import RankGroup
+from comlad_device.script.ranks._roll_call import default_store, roll_call
+from comlad_device.script.ranks._site import RankSite
+
+
+class _Identity(NamedTuple):
+    """The device as which a rank wants to join; each field is None if it is not set."""
+
+    device: str | None
+    keys: str | None
+    invitation: str | None
+
+
+def join_ranks(options: Mapping[str, Any]) -> Site:
+    """Wait for all ranks, and return this rank's site.
+
+    Processes that have no process group and ask for different devices are separate sites. They
+    only share a launcher.
+
+    Raises:
+        ConfigError: The ranks ask for different devices, or rank 0 cannot use the comlad-device
+            that has started another rank.
+        ComladError: A rank does not call `comlad.join`.
+    """
+    ranks = roll_call(default_store(), "comlad.join")
+    group = RankGroup(ranks)
+    identity = _Identity(
+        device=options["device"] or os.environ.get("COMLAD_DEVICE"),
+        keys=options["keys"] or os.environ.get("COMLAD_KEYS"),
+        invitation=os.environ.get(INVITATION),
+    )
+    identities = group.exchange("join", identity)
+    has_process_group = any(group.exchange("join", dist.is_initialized()))
+    if not has_process_group and _are_separate_sites(identities):
+        return Site()
+
+    _check_one_site(identities)
+    return RankSite(ranks, group)
+
+
+def _are_separate_sites(identities: Sequence[_Identity]) -> bool:
+    devices = {(identity.device, identity.keys) for identity in identities} - {(None, None)}
+    invitations = [identity.invitation for identity in identities if identity.invitation]
+    return len(devices) == len(identities) and len(set(invitations)) == len(invitations)
+
+
+def _check_one_site(identities: Sequence[_Identity]) -> None:
+    leader = identities[0]
+    for rank, identity in enumerate(identities):
+        if identity.invitation not in (None, leader.invitation):
+            problem = f"comlad-device has started rank {rank}, but must run only beside rank 0"
+            fix = "start the other nodes with torchrun alone, and fix their order with --node-rank"
+            raise ConfigError(f"{problem}; {fix}", code="conflict")
+        if identity.device not in (None, leader.device):
+            problem = f"rank {rank} joins as device {identity.device}, but rank 0 does not"
+            reason = "all ranks of a job form one site, and `device` is its ID, not a GPU"
+            fix = "pass the same ID on every rank, and start a separate job for each site"
+            raise ConfigError(f"{problem}; {reason}; {fix}", key="device", code="mismatch")
