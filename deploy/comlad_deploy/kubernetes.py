@@ -194,7 +194,10 @@ class _PodFiles:
 
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
-        self.copied["experiment.toml"] = tomli_w.dumps(self._relocated(tables)).encode()
+        for name, table in tables.items():
+            if name != "script":  # a path in [script] is only a string to comlad
+                tables[name] = self._relocated(table)
+        self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
 
         self.command = list(experiment.devices.command or ())
         added = [self._copy(path) for path in extra]

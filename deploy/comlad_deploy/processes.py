@@ -192,9 +192,8 @@ class _Cluster:
         else:
             command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
 
-        server = await _subprocesses.start(
-            command, stdout=PIPE, cwd=None, variables=self._watchdog_variables
-        )
+        variables = self._watchdog_variables | {"COMLAD_STARTS_SCRIPTS": "1"}
+        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables=variables)
         self._processes.append(server)
         failure = _subprocesses.wait_for_failure(
             server, name="the server", program="comlad-server", has_script=False

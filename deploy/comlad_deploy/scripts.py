@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import cast
 
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
@@ -15,7 +16,8 @@ from comlad.experiment import Experiment, PreparedRun
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
-from comlad_device.script import ScriptError, ScriptProcess
+from comlad_device.script import RunFacts, ScriptError, ScriptProcess
+from comlad_server.run_file import RunInfo, ScriptPeriod
 from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
@@ -83,13 +85,18 @@ class ScriptFailures:
 
 @contextmanager
 def running_scripts(
-    prepared: PreparedRun, check_signals: Callable[[], None] = lambda: None, *, strict: bool = False
+    prepared: PreparedRun,
+    check_signals: Callable[[], None] = lambda: None,
+    *,
+    strict: bool = False,
+    run: RunInfo | None = None,
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
     Args:
         check_signals: Called while a script is awaited; it may raise an exception to end the run.
         strict: End the run if a script fails, even if enough devices remain.
+        run: The run that the scripts join, with the facts of its last period (default: a new run).
 
     Raises:
         ScriptError: A script failed before the first round or after the last round. With `strict`,
@@ -102,6 +109,8 @@ def running_scripts(
         return
 
     prepared.check_device_data()
+    run = run or RunInfo.new().continued(experiment, from_round=0)
+    facts = _facts_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)
     scripts: list[_Script] = []
     with ExitStack() as stack:
@@ -115,7 +124,7 @@ def running_scripts(
             with _naming_device(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
-                script.welcome(stage, device, key, experiment.rounds)
+                script.welcome(stage, device, key, facts)
         stage.scripts.update(enumerate(scripts))
 
         yield
@@ -124,6 +133,24 @@ def running_scripts(
             with _naming_device(device):
                 if script.has_final_model:  # the exit stack stops the other scripts
                     script.wait()
+
+
+def begin_period(prepared: PreparedRun, run_id: str, period: ScriptPeriod) -> None:
+    """Give the running scripts the facts that the recorded run received after a resume."""
+    stage = cast("ScriptUpdate", prepared.method.local)
+    facts = _facts_of(prepared.experiment, run_id, period)
+    for script in stage.scripts.values():
+        cast("ScriptProcess", script).update_facts(facts)
+
+
+def _facts_of(experiment: Experiment, run_id: str, period: ScriptPeriod) -> RunFacts:
+    return RunFacts(
+        id=run_id,
+        name=experiment.name,
+        rounds=period.rounds,
+        device_count=period.device_count,
+        config=period.config,
+    )
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.attacks import StatefulAttack
 from comlad.config import error_context, format_ids
+from comlad.errors import ConfigError
 from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment, with_device_data
 from comlad.runs import (
     Participation,
@@ -20,7 +21,9 @@ from comlad.runs import (
     translate_read_errors,
 )
 from comlad.session import Simulation
-from comlad_deploy.scripts import running_scripts
+from comlad_deploy.scripts import begin_period, running_scripts
+from comlad_device.script import OutdatedScriptError
+from comlad_server.run_file import RunInfo
 
 _ATTACKER_STATE_LIMITATION = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
@@ -85,13 +88,12 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
 
-    undecoded = []
-    # The number of BLAS threads affects floating-point rounding.
-    with threadpool_limits(1), running_scripts(prepared):
-        simulation = Simulation(prepared, participation=participation)
-        for round in range(totals.rounds):
-            if simulation.run_round().outcome.decode_failed:
-                undecoded.append(round)
+    recorded_run = RunInfo.from_table(run.final_summary()) or RunInfo.new()
+    try:
+        simulation, undecoded = _replay_rounds(prepared, participation, recorded_run)
+    except OutdatedScriptError as error:
+        message = f"cannot replay a run whose settings changed when it was resumed: {error}"
+        raise ConfigError(message, key="--replay", code="conflict") from error
 
     recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
     state = simulation.session.state
@@ -105,6 +107,28 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         decoding=describe_decoding(recorded_undecoded, undecoded),
         limitation="" if equal else _limitation(prepared.experiment, participation),
     )
+
+
+def _replay_rounds(
+    prepared: PreparedRun, participation: Sequence[Participation], recorded_run: RunInfo
+) -> tuple[Simulation, list[int]]:
+    """Run the recorded rounds; also return the rounds in which decoding failed."""
+    # The replay has its own id, so that a script does not overwrite the files of the original.
+    replay = RunInfo.new().continued(prepared.experiment, from_round=0)
+    if recorded_run.script_history:
+        replay = replace(replay, script_history=recorded_run.script_history[:1])
+    periods = {period.from_round: period for period in recorded_run.script_history}
+
+    undecoded = []
+    # The number of BLAS threads affects floating-point rounding.
+    with threadpool_limits(1), running_scripts(prepared, run=replay):
+        simulation = Simulation(prepared, participation=participation)
+        for round in range(len(participation)):
+            if round in periods:
+                begin_period(prepared, replay.id, periods[round])
+            if simulation.run_round().outcome.decode_failed:
+                undecoded.append(round)
+    return simulation, undecoded
 
 
 def _devices_with_changed_data(

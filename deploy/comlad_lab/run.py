@@ -31,7 +31,7 @@ from comlad_server.checkpoints import (
 from comlad_server.dashboard import Dashboard
 from comlad_server.output_directory import check_no_results, finished_summary
 from comlad_server.restarts import Restart
-from comlad_server.result_files import Results, versions
+from comlad_server.result_files import Results, identify_run, versions
 
 logger = logging.getLogger(__name__)
 
@@ -213,11 +213,14 @@ def _run_simulated(
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
 
+    resume = settings.resume
+    overwrite = settings.overwrite
+    run = identify_run(out, experiment, resumed, resume=resume, overwrite=overwrite)
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check,  # raises if a signal has arrived
-        running_scripts(prepared, check, strict=settings.strict),
-        Results(out, experiment, resumed, settings.resume, overwrite=settings.overwrite) as results,
+        running_scripts(prepared, check, strict=settings.strict, run=run),
+        Results(out, experiment, resumed, resume, overwrite=overwrite, run=run) as results,
     ):
         if settings.dashboard:
             _serve_dashboard(dashboard_stack, out, watch)

@@ -59,7 +59,7 @@ from comlad_device._protection import check_privacy, protected_group
 from comlad_device._rpc import TrainStream, TransferLog, fetch_estimator_state
 from comlad_device._state_files import StateFiles, open_state_files
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
-from comlad_device.script import ScriptProcess
+from comlad_device.script import OutdatedScriptError, RunFacts, ScriptProcess
 
 logger = logging.getLogger(__name__)
 
@@ -109,6 +109,8 @@ class Client:
         slowdown: Emulates slower hardware.
         final: The request for the final model; None if this process does not need the model.
         script: The training script that computes the updates and receives the final model.
+        start_script: Ends `script`, if any, and returns a fresh one. It is called when a run needs
+            a script, and when the script is outdated. None if this process cannot start scripts.
     """
 
     server: str
@@ -129,6 +131,9 @@ class Client:
     slowdown: Slowdown = field(default_factory=Slowdown)
     final: FinalModelRequest | None = None
     script: ScriptProcess | None = None
+    start_script: Callable[[], ScriptProcess] | None = None
+    has_joined: bool = False  # true once a server has admitted the devices, until `reset`
+    _last_run: pb.FinishedRun | None = None  # the last run that these devices saw to its end
 
     # The remaining fields survive a reconnection to the same run.
     _last_welcome: Welcome | None = None  # only its `training_settings`
@@ -156,7 +161,7 @@ class Client:
             ConfigError: The keys, the state files or the ledger are unusable, or the run conflicts
                 with this client's options.
         """
-        if self.script is not None and self.final is None:
+        if self._has_script and self.final is None:
             self.final = FinalModelRequest()
 
         with ExitStack() as stack:
@@ -173,11 +178,33 @@ class Client:
             finally:
                 await self._pending.discard()  # its computation uses the ledger and the files
 
+            if not self.has_joined:
+                return rounds
+            self._last_run = pb.FinishedRun(run_id=self.run_id, rounds=rounds)
             if self.ledger is not None:
                 self.ledger.finish()
             if self._files is not None and self.state == "auto":
                 self._files.delete()
         return rounds
+
+    @property
+    def run_id(self) -> str | None:
+        """The id of the run that the devices joined last, if any."""
+        return None if self._last_welcome is None else self._last_welcome.run_id
+
+    @property
+    def _has_script(self) -> bool:
+        return self.script is not None or self.start_script is not None
+
+    def reset(self) -> None:
+        """Prepare another call of `run`, which starts a fresh script and reads the data again."""
+        self.script = None
+        self.has_joined = False
+        self._joined = None
+        self._assignment = None
+        self._forget_derived_values()
+        if self.final is not None:
+            self.final.reset()
 
     async def _train_until_over(self) -> int:
         connector = self.connector(self.server, self.keys, self.connect_timeout_s)
@@ -210,7 +237,12 @@ class Client:
 
     async def _train(self, channel: grpc.aio.Channel, connector: Connector) -> int:
         async with TrainStream(channel) as stream:
-            join = encode_join(self.devices, self._process_key, wants_model=self.final is not None)
+            join = encode_join(
+                self.devices,
+                self._process_key,
+                wants_model=self.final is not None,
+                last_run=self._last_run,
+            )
             await stream.write([join])
 
             response = parse_response(await stream.read())
@@ -392,6 +424,7 @@ class Client:
         if earlier != self._last_welcome:  # a hostile server can change anything under the same id
             self._forget_derived_values()
         self.devices = welcome.devices
+        self.has_joined = True
         return welcome
 
     def _complete_claims(
@@ -419,24 +452,52 @@ class Client:
         """Let the script check the server's model, and make it compute the device's updates."""
         stage = group.method.local
         if not isinstance(stage, ScriptUpdate):
-            if self.script is not None:
+            if self._has_script:
                 message = 'a training script can only join a run with [problem] kind = "external"'
                 raise ConfigError(message, key="problem.kind", code="conflict")
             return
-        if self.script is None or len(group.devices) > 1:
+        if not self._has_script or len(group.devices) > 1:
             problem = "each device of this run needs its own training script"
             fix = "pass one --device, and append the script's command, as in: -- python train.py"
             raise ConfigError(f"{problem}; {fix}", key="--device", code="missing")
         welcome.check_compatibility(self.attack)
 
-        device = group.devices[0]
-        key = group.keys[0]
-        await asyncio.to_thread(self.script.welcome, stage, device, key, welcome.rounds)
+        await asyncio.to_thread(self._welcome_script, welcome, stage)
+
+    def _welcome_script(self, welcome: Welcome, stage: ScriptUpdate) -> None:
+        """Start the script if there is none, and tell it about the run."""
+        if self.script is None:
+            assert self.start_script is not None
+            self.script = self.start_script()
+
+        facts = RunFacts(
+            id=welcome.run_id,
+            name=welcome.run_name,
+            rounds=welcome.rounds,
+            device_count=welcome.device_count,
+            config=welcome.script_settings.to_table(),
+        )
+        device = welcome.devices[0]
+        self.script.welcome(stage, device, welcome.keys[0], facts)
         self.script.evaluation_every = welcome.evaluation_every
         stage.scripts[device] = self.script
 
+    def _replace_script(self, error: OutdatedScriptError) -> None:
+        """Start a fresh script without leaving the round; raises `error` if that is impossible."""
+        if self.start_script is None:
+            raise error
+        logger.warning("starting a fresh script, because the resumed run has changed")
+        assert self._joined is not None
+        stage = self._joined.group.method.local
+        assert isinstance(stage, ScriptUpdate)
+        self.script = None
+        self._welcome_script(self._joined.welcome, stage)
+
     def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
+        logger.info("the server runs %r, with the id %s", run.run_name[:100], run.run_id)
+        if self.final is not None:
+            self.final.reset()
         self._history = StateHistory()
         self._close_files()
 
@@ -495,7 +556,11 @@ class Client:
         steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
         with self.slowdown.computing(steps):
             limited = within_budget(assignment, local, steps)
-            payloads, after = device_messages(group, limited, before)
+            try:
+                payloads, after = device_messages(group, limited, before)
+            except OutdatedScriptError as error:
+                self._replace_script(error)
+                payloads, after = device_messages(group, limited, before)
 
         # Save before sending: the server may accept the reply even if the write fails here.
         if self._files is not None:

@@ -187,15 +187,31 @@ def _evict(directory: Path, keep: Path) -> None:
             file.path.unlink(missing_ok=True)
 
 
+def _new_run_directory(parent: Path, welcome: Welcome) -> Path:
+    """Create the directory NAME-ID for a run's model, with a number appended if it exists."""
+    safe_name = re.sub(r"[^A-Za-z0-9]+", "-", welcome.run_name[:60]).strip("-") or "run"
+    stem = f"{safe_name}-{welcome.run_id[:8]}"
+    directory = parent / stem
+    number = 1
+    while directory.exists():
+        number += 1
+        directory = parent / f"{stem}-{number}"
+    directory.mkdir(parents=True)
+    return directory
+
+
 class FinalModelRequest:
     """A device process's request for the final model; `directory` is the value of --save.
+
+    With `is_per_run`, each model is saved in a new subdirectory.
 
     Raises:
         ConfigError: The directory is not writable, or already contains a model.
     """
 
-    def __init__(self, directory: Path | None = None) -> None:
+    def __init__(self, directory: Path | None = None, *, is_per_run: bool = False) -> None:
         self.directory = directory
+        self._is_per_run = is_per_run
         self._report = b""
         self._confirmed_offer: pb.FinalModel | None = None  # the offer that `_report` confirms
         # The run's number of rounds. It is None until the final model has been received.
@@ -210,7 +226,7 @@ class FinalModelRequest:
                 raise PermissionError("permission denied")
 
         existing = [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]
-        if existing:
+        if existing and not is_per_run:
             names = ", ".join(existing)
             message = f"{directory} already contains {names}; choose a different --save"
             raise ConfigError(message, key="--save", code="exists")
@@ -237,6 +253,11 @@ class FinalModelRequest:
         """Record that the server has sent a round, so no model received earlier is final."""
         self.rounds = None
 
+    def reset(self) -> None:
+        """Forget the last final model. The next run may end with exactly the same one."""
+        self.rounds = None
+        self._confirmed_offer = None
+
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the model could be saved."""
         if self.directory is not None and self.rounds is None:
@@ -250,15 +271,18 @@ class FinalModelRequest:
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
         model, buffers, description = decode_final_model(arrays, local.objective)
         if self.directory is not None:
+            directory = self.directory
+            if self._is_per_run:
+                directory = _new_run_directory(directory, welcome)
             write_model_directory(
-                self.directory,
+                directory,
                 welcome.problem,
                 local.objective,
                 model,
                 buffers,
                 description=description,
             )
-            logger.info("saved the final model in %s", self.directory)
+            logger.info("saved the final model in %s", directory)
 
         metrics = []
         if local.evaluator is not None:

@@ -6,7 +6,6 @@ import os
 import sys
 from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -24,7 +23,7 @@ from comlad.config import (
     read_keys,
     require,
 )
-from comlad.errors import AttackError, ConfigError, describe_exception
+from comlad.errors import AttackError, ConfigError
 from comlad.privacy import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
@@ -36,7 +35,7 @@ from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_device._diagnosis import warn_before_expiry
 from comlad_device._ledger import Ledger
 from comlad_device._pacing import Slowdown
-from comlad_device.script import ScriptError, ScriptProcess
+from comlad_device.script import ScriptError, ScriptLauncher
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
@@ -64,7 +63,8 @@ def main(arguments: list[str] | None = None) -> None:
         "--save",
         type=Path,
         metavar="DIR",
-        help="download the final model, and save it in this directory as the server does",
+        help="download the final model, and save it in this directory as the server does; "
+        "with --keep-running, in a new subdirectory for each run",
     )
     _add_privacy_options(parser)
     run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)
@@ -105,7 +105,7 @@ def _client_with_privacy(options: Namespace) -> "Client":
 
     client = honest_client(options)
     if options.save or options.report:
-        client.final = FinalModelRequest(options.save)
+        client.final = FinalModelRequest(options.save, is_per_run=options.keep_running)
     client.reports = options.report
     client.simulates_privacy = options.simulate_privacy
     if options.ledger is None and options.max_epsilon is None:
@@ -141,6 +141,12 @@ def device_parser(program: str, description: str) -> ArgumentParser:
     _add_server_options(parser)
     _add_file_options(parser)
 
+    parser.add_argument(
+        "--keep-running",
+        action="store_true",
+        help="after a run or a failure, wait for the next run at the same address, and start a "
+        "fresh script for it",
+    )
     parser.add_argument(
         "--connect-timeout",
         type=float,
@@ -285,7 +291,7 @@ def key_directory(
 
 
 def run_program(program: str, options: Namespace, create: Callable[[Namespace], "Client"]) -> None:
-    """Run a client until the run is over.
+    """Run a client until the run is over, or with --keep-running until it is stopped.
 
     Exits with 2 for invalid options, with 3 if the attack fails, with 4 if the training script
     fails, with 130 when interrupted, and with 1 for any other failure, such as a server that is
@@ -295,37 +301,34 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
     configure_grpc()
     skip_collection_at_exit()
 
-    script = None
+    from comlad_device._participation import describe_failure
+
+    scripts = ScriptLauncher()
     client = None
     cleanup = ExitStack()
     try:
-        if options.command or options.for_parent:
-            variables = {"COMLAD_DEVICE": options.device} if options.device else {}
-            if options.command:
-                variables |= cleanup.enter_context(watchdog())
-            script = ScriptProcess(options.command, variables)
-        _fill_in_options(options, script)
+        scripts = _script_launcher(options, cleanup)
+        if options.keep_running:
+            scripts.check_command()
+        elif options.command or options.for_parent:
+            scripts.start()
+        _fill_in_options(options, scripts.join_options)
         client = create(options)
-        client.script = script
+        client.script = scripts.current
+        if options.command:
+            client.start_script = scripts.start
 
         threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
         return_freed_memory()
         keep_freed_memory()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            rounds = runner.run(_run_until_signal(client))
-        logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
-
-        if script is not None:
-            script.wait()
-        if client.final is not None:
-            client.final.check_saved()
+            runner.run(_run_until_signal(client, scripts, keeps_running=options.keep_running))
     except KeyboardInterrupt:
         sys.exit(_INTERRUPTED)
     except Exception as error:
         logger.debug("failed", exc_info=True)
-        reason = _describe(error, options.server)
-        if script is not None:
-            script.stop(reason)
+        reason = describe_failure(error, options.server)
+        scripts.stop(reason)
         if not options.for_parent:  # otherwise the script raises the error
             report_error(program, reason, options.log_format)
         sys.exit(_exit_status(error, has_started=client is not None))
@@ -333,20 +336,26 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         cleanup.close()
 
 
+def _script_launcher(options: Namespace, cleanup: ExitStack) -> ScriptLauncher:
+    variables = {"COMLAD_DEVICE": options.device} if options.device else {}
+    if options.command:
+        variables |= cleanup.enter_context(watchdog())
+    return ScriptLauncher(options.command, variables)
+
+
 def _exit_status(error: Exception, *, has_started: bool) -> int:
     if isinstance(error, ConfigError) and not has_started:
         return 2
     if type(error) is AttackError:
         return ATTACK_FAILED
-    if type(error) is ScriptError:
+    if isinstance(error, ScriptError):
         return SCRIPT_FAILED
     return 1
 
 
-def _fill_in_options(options: Namespace, script: ScriptProcess | None) -> None:
+def _fill_in_options(options: Namespace, join_options: dict[str, Any]) -> None:
     """Take unset options from the arguments of `comlad.join`, and then from the environment."""
-    if script is not None:
-        _apply_defaults(options, script.join_options())
+    _apply_defaults(options, join_options)
     environment = {
         "server": os.environ.get("COMLAD_SERVER"),
         "device": os.environ.get("COMLAD_DEVICE"),
@@ -372,38 +381,25 @@ def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
             setattr(options, name, Path(value) if name == "keys" else value)
 
 
-def _describe(error: Exception, server: str) -> str:
-    from comlad_device.connection import NoServerError, ServerRefusedError
-
-    if isinstance(error, ServerRefusedError):
-        return f"cannot join the server at {server}: {error}"
-    if isinstance(error, AttackError | ConfigError | NoServerError | ScriptError):
-        return str(error)
-    return describe_exception(error)  # for example, a bug in a plug-in
-
-
-async def _run_until_signal(client: "Client") -> int:
-    """Run the client; raise ScriptError as soon as its script leaves the run."""
+async def _run_until_signal(
+    client: "Client", scripts: ScriptLauncher, *, keeps_running: bool
+) -> None:
+    from comlad_device._participation import join_one_run, keep_running
 
     def stop(_: object) -> None:
         # Exiting immediately is safe, because a device saves its state before each reply.
-        if client.script is not None:
-            client.script.terminate()
+        script = scripts.current
+        if script is not None:
+            script.terminate()
         os._exit(_INTERRUPTED)
 
+    take_part = keep_running if keeps_running else join_one_run
     with exit_in_time(_INTERRUPTED, stop=stop), handle_signals():
-        # Without a script, this future never completes.
-        failure = asyncio.wrap_future(client.script.failure if client.script else Future())
-        work: asyncio.Future[Any] = asyncio.create_task(client.run())
-        tasks = [work]
+        tasks = []
         if client.keys:
             tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
-
         try:
-            await asyncio.wait([work, failure], return_when=asyncio.FIRST_COMPLETED)
-            if failure.done():
-                raise ScriptError(failure.result())
-            return int(work.result())
+            await take_part(client, scripts)
         finally:
             for task in tasks:
                 task.cancel()

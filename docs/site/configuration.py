@@ -86,6 +86,10 @@ PURPOSES = {
     "outage": "A period in `outages` or `absences`, such as `{ from_s = 20, for_s = 5 }`.",
     "trace": 'A bandwidth trace for `uplink` or `downlink`, such as `{ trace = "lte.up" }`.',
 }
+_SCRIPT_PURPOSE = (
+    "Settings that a training script reads from `run.config`. You choose the keys. The values are "
+    "strings, finite numbers, booleans, arrays and tables, of at most 64 KiB and 8 levels in total."
+)
 _NESTED = {cls: name for name, cls in PLAIN.items()} | {
     Aggregation: "aggregator",
     Optimizer: "local.optimizer",
@@ -141,6 +145,7 @@ def _root() -> Schema:
     properties = root["properties"]
     for name in (*_SETTINGS, *_COMPONENTS, "network"):
         properties[name] = _ref(name)
+    properties["script"] = {"type": "object", "description": _SCRIPT_PURPOSE}
     properties["compressor"] = {  # a table, or a chain of tables
         "anyOf": [_ref("compressor"), {}],  # only for completion, as in `_family`
         "items": _ref("compressor"),
@@ -357,6 +362,7 @@ def page() -> str:
             inherited = _rows(definitions["network"])
             rows = [row for row in rows if row not in inherited]
         parts.append(_markdown(rows))
+    parts += ["## `[script]`\n", f"{_SCRIPT_PURPOSE}\n"]
     return "\n".join(parts)
 
 

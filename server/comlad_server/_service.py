@@ -23,6 +23,7 @@ from comlad.wire import (
     ReadyClaims,
     encode_dataset,
     encode_estimator_state,
+    encode_finished,
     encode_scaled_problem,
     encode_welcome,
     parse_join,
@@ -193,7 +194,8 @@ class TrainingService:
         stream.wants_model = join.wants_model
 
         unnotified = self._connections.unnotified
-        if unnotified.finished is not None and not self._connections.final.is_due(stream):
+        needs_model = self._connections.final.is_due(stream) and not self._has_seen_end(join)
+        if unnotified.finished is not None and not needs_model:
             with _IGNORE_LOST_PEER:
                 await context.write(unnotified.finished)
                 unnotified.mark_notified(devices)
@@ -201,6 +203,12 @@ class TrainingService:
 
         with self._connections.traffic.counting(stream):
             await self._serve_stream(stream, context, call)
+
+    def _has_seen_end(self, join: pb.Join) -> bool:
+        """Return True if the run is over, and the process has already taken part in its end."""
+        is_same_run = join.last_run.run_id == self._run_id
+        finished = self._connections.unnotified.finished
+        return is_same_run and finished == encode_finished(join.last_run.rounds)
 
     async def _serve_stream(self, stream: Stream, context: _Context, call: Call) -> None:
         if call.identity is not None:  # a suspended certificate must not rejoin with other ids

@@ -384,7 +384,8 @@ def _changed_setting_hint(key: str, old: Any) -> str:
     if key == "step.cosine" and old:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
     return (
-        "a resumed run may change only name, rounds, [evaluation], [network], deadline_s, "
+        "a resumed run may change only name, rounds, [script], [evaluation], [network], "
+        "deadline_s, "
         "final_wait_s, min_bytes_per_s, max_staleness, grace, wait_budget, too_few, repeats, "
         "max_skipped, samples, cap and (unless rounds can be skipped) quorum and always_await; "
         "restore the old value, or choose a different --out"

@@ -5,12 +5,13 @@ import logging
 import os
 import sys
 from argparse import Namespace
+from dataclasses import replace
 from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, RoundError, describe_exception
-from comlad.experiment import PreparedRun, prepare, read_experiment_file, run_warnings
+from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment_file, run_warnings
 from comlad.files import writing
 from comlad.privacy import SIMULATED
 from comlad.process.allocator import (
@@ -53,6 +54,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         experiment = read_experiment_file(options.experiment, options.set)
         experiment = with_privacy_mode(experiment, simulates=options.simulate_privacy)
+        experiment = _without_unused_command(experiment)
         server_options = _server_options(options, experiment.name)
         if options.keys is not None:
             asyncio.run(wait_for_clock(options.keys))
@@ -104,6 +106,18 @@ def _server_options(options: Namespace, experiment_name: str) -> ServerOptions:
         overwrite=options.overwrite,
         congestion=options.congestion,
     )
+
+
+def _without_unused_command(experiment: Experiment) -> Experiment:
+    """Remove devices.command from the results, unless the program that started us also runs it."""
+    if experiment.devices.command is None or "COMLAD_STARTS_SCRIPTS" in os.environ:
+        return experiment
+    logger.warning(
+        "comlad-server neither runs nor records devices.command, because each site starts its own "
+        "script; use [script] to send settings to the scripts"
+    )
+    devices = replace(experiment.devices, command=None, directory=None)
+    return replace(experiment, devices=devices)
 
 
 def _log_experiment(prepared: PreparedRun) -> None:

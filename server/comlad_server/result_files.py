@@ -57,6 +57,7 @@ class Results(AbstractContextManager["Results"]):
         resume: True with --resume. If the same experiment crashed before its first checkpoint,
             excluded devices then stay excluded, and spent privacy budget stays spent.
         overwrite: Replace existing results instead of raising an error.
+        run: The result of `identify_run`, if the caller needed it earlier.
 
     Attributes:
         restart: Where the run continues, and which rounds it repeats; None for a new run.
@@ -73,6 +74,7 @@ class Results(AbstractContextManager["Results"]):
         resume: bool = False,
         *,
         overwrite: bool = False,
+        run: RunInfo | None = None,
     ) -> None:
         check_initial_model(directory, experiment)
         is_new = not (directory / "rounds.jsonl").exists()
@@ -121,7 +123,9 @@ class Results(AbstractContextManager["Results"]):
 
             _remove_final_files(directory)
             write_experiment_file(directory, experiment)
-            self.run = self._identify_run(experiment, may_continue=resume and not overwrite)
+            self.run = run or identify_run(
+                directory, experiment, resumed, resume=resume, overwrite=overwrite
+            )
             write_run_file(directory, self.run, experiment)
             self._open_files = on_error.pop_all()
 
@@ -209,15 +213,6 @@ class Results(AbstractContextManager["Results"]):
             )
         self._best_rounds = best.rounds
 
-    def _identify_run(self, experiment: Experiment, *, may_continue: bool) -> RunInfo:
-        """Return the run of the checkpoint, the run that crashed without one, or a new run."""
-        earlier = None
-        if self.resumed is not None:
-            earlier = self.resumed.run
-        elif may_continue:
-            earlier = read_run_file(self.directory, experiment)
-        return earlier or RunInfo.new()
-
     def _restore_totals(self, position: int) -> None:
         """Read the summary and the rounds from `position` on, before they are removed."""
         with (self.directory / "rounds.jsonl").open("rb") as file:
@@ -238,6 +233,25 @@ class Results(AbstractContextManager["Results"]):
             hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
             message = f"{path} does not start with the {self.rounds} rounds of {resumed.path}"
             raise ConfigError(message + hint, code="mismatch")
+
+
+def identify_run(
+    directory: Path,
+    experiment: Experiment,
+    resumed: Checkpoint | None,
+    *,
+    resume: bool,
+    overwrite: bool,
+) -> RunInfo:
+    """Return the run of the checkpoint, the run that crashed without one, or a new run."""
+    earlier = None
+    first_round = 0
+    if resumed is not None:
+        earlier = resumed.run
+        first_round = resumed.snapshot.round
+    elif resume and not overwrite:
+        earlier = read_run_file(directory, experiment)
+    return (earlier or RunInfo.new()).continued(experiment, first_round)
 
 
 def write_experiment_file(directory: Path, experiment: Experiment) -> Path:

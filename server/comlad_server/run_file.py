@@ -2,13 +2,16 @@
 
 A run gets a random id when it first starts, and keeps it whenever it is resumed. Nothing that a run
 computes depends on the id.
+
+experiment.toml has only the latest settings. The settings that training scripts can read may change
+with each resume, so their history is kept together with the id.
 """
 
 import json
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Self
@@ -21,14 +24,39 @@ RUN_FILE = "run.json"
 
 
 @dataclass(frozen=True, slots=True)
+class ScriptPeriod:
+    """The facts that the training scripts received, from one round until the next period."""
+
+    from_round: int
+    rounds: int
+    device_count: int
+    config: dict[str, Any]
+
+    @classmethod
+    def of(cls, experiment: Experiment, from_round: int) -> Self:
+        return cls(
+            from_round=from_round,
+            rounds=experiment.rounds,
+            device_count=experiment.devices.count,
+            config=experiment.script.to_table(),
+        )
+
+    def has_same_facts(self, other: "ScriptPeriod") -> bool:
+        # Compare the text, because Python considers 1, 1.0 and True equal.
+        return repr(self) == repr(replace(other, from_round=self.from_round))
+
+
+@dataclass(frozen=True, slots=True)
 class RunInfo:
     """The facts about a run that its experiment file does not contain.
 
     Attributes:
         id: 32 random hexadecimal digits.
+        script_history: The periods in the order of their rounds; empty without training scripts.
     """
 
     id: str
+    script_history: tuple[ScriptPeriod, ...] = ()
 
     @classmethod
     def new(cls) -> Self:
@@ -39,11 +67,25 @@ class RunInfo:
         """Read the result of `to_table`; None if the table has no valid id."""
         if not is_run_id(table.get("run_id")):
             return None
-        return cls(table["run_id"])
+        history = tuple(ScriptPeriod(**period) for period in table.get("script_history", ()))
+        return cls(table["run_id"], history)
+
+    def continued(self, experiment: Experiment, from_round: int) -> Self:
+        """Record that this experiment applies from a round on. Later rounds are repeated."""
+        if not experiment.uses_scripts:
+            return self
+        history = [period for period in self.script_history if period.from_round < from_round]
+        current = ScriptPeriod.of(experiment, from_round)
+        if not history or not history[-1].has_same_facts(current):
+            history.append(current)
+        return replace(self, script_history=tuple(history))
 
     def to_table(self) -> dict[str, Any]:
         """The keys that run.json, summary.json and the header of a checkpoint share."""
-        return {"run_id": self.id}
+        table: dict[str, Any] = {"run_id": self.id}
+        if self.script_history:
+            table["script_history"] = [asdict(period) for period in self.script_history]
+        return table
 
 
 def read_run_file(directory: Path, experiment: Experiment) -> RunInfo | None:

@@ -2,7 +2,6 @@
 
 from argparse import Namespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,9 +12,8 @@ from comlad_device.cli import _fill_in_options
 def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> None:
     unset: dict[str, Any] = dict.fromkeys(["server", "device", "keys", "connect_timeout"])
     options = Namespace(**unset, insecure=False)
-    script = Mock()
-    script.join_options.return_value = {"connect_timeout": seconds, "insecure": False}
+    join_options = {"connect_timeout": seconds, "insecure": False}
 
-    _fill_in_options(options, script)
+    _fill_in_options(options, join_options)
 
     assert options.connect_timeout == seconds

@@ -528,18 +528,19 @@ def test_a_replay_keeps_the_count_of_a_rejected_reply(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.long
-def test_a_script_does_not_continue_in_a_different_experiment(tmp_path: Path) -> None:
+def test_a_script_does_not_continue_in_a_different_run(tmp_path: Path) -> None:
     address = free_address()
     (other := tmp_path / "other").mkdir()
     with site(address, 0, "wait:0:1") as script:
         with serving(experiment(count=1), tmp_path, listen=address) as server:
             wait_for_script(0)
             server.process.send_signal(signal.SIGKILL)
-        with serving(experiment(count=1, seed=1), other, listen=address):
+        with serving(experiment(count=1), other, listen=address):
             Path("continue").touch()
             _, errors = script.communicate(timeout=PATIENCE_S)
 
-    assert "the server now runs a different experiment" in errors
+    assert "the server has started a different run" in errors
+    assert script.returncode == 1
 
 
 def test_a_script_does_not_confirm_a_final_model_that_it_never_received() -> None:

@@ -282,6 +282,7 @@ class _Script(ScriptProcess):
         self.initial = None
         self.trained_from = np.zeros(dimension)
         self._welcome = None
+        self._seen_facts = {}
         self._task = None
         self._result = None
         self._site = site

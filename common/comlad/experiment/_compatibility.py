@@ -44,6 +44,7 @@ class Setup(NamedTuple):
     attack_target: AttackTarget | None = None
     runner: Runner | None = None
     has_buffers: bool = False  # known only once the model has been built
+    has_script_settings: bool = False
 
 
 class Condition(NamedTuple):
@@ -241,6 +242,7 @@ _TOLERATED_FRACTION = Condition(
 _GRADIENT_METRICS = Condition("[evaluation] gradients", lambda run: run.evaluation.gradients)
 _SCRIPTS = Condition('[problem] kind = "external"', lambda run: isinstance(run.problem, External))
 _SCRIPT_COMMAND = Condition("[devices] command", lambda run: run.devices.command)
+_SCRIPT_SETTINGS = Condition("[script]", lambda run: run.has_script_settings)
 _LOCAL_TRAINING = Condition("[local]", lambda run: run.local != Local())
 _MODEL_CHANGES = Condition(
     "[local] optimizer or a training script",
@@ -275,6 +277,7 @@ _USE_TIME_BUDGET = (
 )
 _USE_BUILTIN_ATTACK = 'set attack = { kind = "sign-flip" } or another built-in attack'
 _USE_GROUP_NORM = "use GroupNorm"
+_USE_SCRIPT_TABLE = "put the script's settings in [script]"
 _OWN_LOOP = "the script runs its own training loop"
 _PRIVATE_ESTIMATOR_NAMES = ", ".join(PRIVATE_ESTIMATORS)
 _PRIVATE_PROBLEM_NAMES = ", ".join(PRIVATE_PROBLEMS)
@@ -286,8 +289,8 @@ _IMPOSSIBLE = {
     "remove [audit] and use a robust aggregator",
     (_PRIVACY, _SCRIPTS): "comlad cannot bound the influence of a record on a script's update; "
     "remove [privacy] and use Opacus in the script",
-    (_LOCAL_TRAINING, _SCRIPTS): f"{_OWN_LOOP}; remove [local]",
-    (_MINIBATCHES, _SCRIPTS): f"{_OWN_LOOP}; remove sampling.batch_size",
+    (_LOCAL_TRAINING, _SCRIPTS): f"{_OWN_LOOP}; remove [local], and {_USE_SCRIPT_TABLE}",
+    (_MINIBATCHES, _SCRIPTS): f"{_OWN_LOOP}; remove sampling.batch_size, and {_USE_SCRIPT_TABLE}",
     (_VARIANCE_REDUCED, _SCRIPTS): f"{_TWO_MODELS}; remove [estimator]",
     (_GRADIENT_METRICS, _SCRIPTS): f"{_OWN_LOOP}; set evaluation.gradients = false",
     (_ATTACK_ON_DATA, _SCRIPTS): f"only the script can access its data; {_USE_BUILTIN_ATTACK}",
@@ -426,6 +429,7 @@ _NOT_IMPLEMENTED = {
 # The first condition cannot run without the second.
 _REQUIRED = {
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
+    (_SCRIPT_SETTINGS, _SCRIPTS): "only a training script reads these settings; remove [script]",
     (
         _PROTECTED_PRIVACY,
         _DATA_ON_DEVICES,

@@ -16,7 +16,7 @@ from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility
-from comlad.method import Downlink, Local, Sampling, StateLayout
+from comlad.method import Downlink, Local, Sampling, ScriptSettings, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import External, Problem, Trigger
@@ -74,6 +74,7 @@ class Experiment:
     privacy: Privacy | None = None
     attack_options: AttackOptions = field(default_factory=AttackOptions)  # shared by all kinds
     network: Network | None = None
+    script: ScriptSettings = field(default_factory=ScriptSettings)
     # A preset, [audit] and coding.load each change the defaults of other keys. This maps each such
     # source to the dotted names of those keys. It is used only in messages.
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
@@ -122,6 +123,7 @@ class Experiment:
             evaluation=self.evaluation,
             runner=runner,
             has_buffers=has_buffers,
+            has_script_settings=bool(self.script),
             attack_target=self.attack_options.replaces,
         )
         check_compatibility(setup)

@@ -34,7 +34,7 @@ from comlad.errors import ConfigError, ErrorCode
 from comlad.estimators import ESTIMATORS
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._presets import PRESETS, Table, UserSettings, with_preset
-from comlad.method import Downlink, Local, Sampling
+from comlad.method import Downlink, Local, Sampling, ScriptSettings
 from comlad.network import Network
 from comlad.privacy import Privacy
 from comlad.problems import PROBLEMS, Pretrained
@@ -64,7 +64,11 @@ _SETTINGS: dict[str, Any] = {
     "audit": Audit,
     "privacy": Privacy,
 }
-_TABLES = (*_SETTINGS, *_COMPONENTS, "network")
+_TABLES = (*_SETTINGS, *_COMPONENTS, "network", "script")
+# Matches the usual names of a training loop's settings, such as "local_epochs" or "client_lr".
+_TRAINING_SETTING = re.compile(
+    r"(?<!server_)(?<![a-z])(lr|learning_rate|epochs?|steps|batch|optimizer|momentum|decay|config)"
+)
 
 # The keys of [devices] that may always change when a run is resumed.
 _CHANGEABLE_DEVICE_KEYS = (
@@ -134,7 +138,7 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
             table = table.get(key) if isinstance(table, dict) else None
 
         changes_kind = len(keys) > 1 and keys[-1] == "kind" and keys[-2] in _COMPONENTS
-        if changes_kind and isinstance(table, dict):
+        if changes_kind and keys[0] != "script" and isinstance(table, dict):
             table_name = keys[-2]
             old_parameters = _parameters(table_name, table, directory)
             new_parameters = _parameters(table_name, {"kind": value}, directory)
@@ -148,8 +152,11 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
 def replaces_table(name: str, keys: Collection[str]) -> bool:
     """Return True if setting these keys in the table `name` selects a different component.
 
-    That is the case for `kind`, and for the `command` of an external attack.
+    That is the case for `kind`, and for the `command` of an external attack. In [script], `kind` is
+    an ordinary setting.
     """
+    if name.partition(".")[0] == "script":
+        return False
     return "kind" in keys or (name == "attack" and "command" in keys)
 
 
@@ -161,11 +168,14 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
     try:
         return _read_experiment(tables, directory)
     except ConfigError as error:
+        improved = error
         if error.code == "unknown-name":
-            misplaced = _misplaced_key_error(error.key, tables, directory)
-            if misplaced is not None:
-                raise misplaced from error
-        raise
+            improved = _misplaced_key_error(error.key, tables, directory) or error
+        if error.code in ("unknown-name", "renamed") and _may_be_for_script(error.key, tables):
+            improved = _script_setting_error(improved)
+        if improved is error:
+            raise
+        raise improved from error
 
 
 def describe_filled_in(experiment: Experiment) -> list[str]:
@@ -211,6 +221,8 @@ def write_experiment(experiment: Experiment) -> Table:
         tables["privacy"] = write_fields(experiment.privacy)
     if experiment.network is not None:
         tables["network"] = experiment.network.to_table()
+    if experiment.script:
+        tables["script"] = experiment.script.to_table()
     if experiment.start_from is not None:
         tables["start_from"] = experiment.start_from
     if isinstance(experiment.attack, ExternalAttack):
@@ -232,10 +244,11 @@ def read_attack_options(table: Mapping[str, Any]) -> tuple[Table, AttackOptions]
 def fixed_settings(experiment: Experiment) -> Table:
     """The tables of all settings that must not change when a run is resumed.
 
-    The name, the evaluation, the network, the conditions for closing a round and the limits on
-    weights may change. So may the number of rounds, unless it determines the noise of [privacy].
+    The name, [script], the evaluation, the network, the conditions for closing a round and the
+    limits on weights may change. So may the number of rounds, unless it determines the noise of
+    [privacy].
     """
-    tables = write_experiment(replace(experiment, network=None))
+    tables = write_experiment(replace(experiment, network=None, script=ScriptSettings()))
     del tables["name"]
     del tables["evaluation"]
     if experiment.privacy is None:
@@ -276,8 +289,9 @@ def with_kept_tolerance(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
 
 def python_files(experiment: Experiment) -> dict[Path, bytes]:
     """The SHA-256 of each Python file that an experiment references or imports locally."""
-    tables = write_experiment(experiment)
-    del tables["name"]  # the only string that may end in ".py" without being a reference
+    # Only in the name and in [script] can a string end in ".py" without being a reference.
+    tables = write_experiment(replace(experiment, script=ScriptSettings()))
+    del tables["name"]
     return referenced_files(tables)
 
 
@@ -297,9 +311,11 @@ def _read_experiment(document: Mapping[str, Any], directory: PurePath | None) ->
         path = Path(directory or "", keys.start_from.replace("{seed}", str(keys.seed)))
         values["start_from"] = str(path.absolute())
 
+    values["script"] = ScriptSettings.from_table(document.get("script", {}))
+
     tables = {}
     for name in _TABLES:
-        if name in document:
+        if name in document and name != "script":  # [script] never refers to code
             tables[name] = _load_table(name, document[name], directory)
     tables, filled_in = _with_defaults(tables)
     values.update(_read_tables(tables, directory))
@@ -353,6 +369,26 @@ def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
     if "audit" in tables:
         tables, filled_in["[audit]"] = with_audit_defaults(tables, _read_table(tables, "problem"))
     return tables, filled_in
+
+
+def _may_be_for_script(dotted_key: str, tables: Mapping[str, Any]) -> bool:
+    """Return True if an unknown key is where users try to put the settings of their script."""
+    problem = tables.get("problem")
+    if not isinstance(problem, Mapping) or problem.get("kind") != "external":
+        return False
+    table_name, _, key = dotted_key.rpartition(".")
+    return key not in ("", "kind") and table_name in ("", "problem", "devices", "local", "sampling")
+
+
+def _script_setting_error(error: ConfigError) -> ConfigError:
+    """Point to [script], instead of to a setting of the server or of a built-in training loop."""
+    key = error.key.rpartition(".")[2]
+    hint = "put settings for the training script in [script], and read them from run.config"
+    if _TRAINING_SETTING.search(key):
+        message = f"unknown key {error.key!r}; {hint} ([step] configures the server's optimizer)"
+    else:
+        message = f"{error}; {hint}"
+    return ConfigError(message, key=error.key, code=error.code)
 
 
 def _misplaced_key_error(

@@ -42,6 +42,7 @@ from comlad.method._method import (
     device_method,
     split_keys,
 )
+from comlad.method._script_settings import ScriptSettings
 from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
@@ -66,6 +67,7 @@ __all__ = [
     "RoundAggregator",
     "Sampling",
     "ScriptResult",
+    "ScriptSettings",
     "ScriptUpdate",
     "SentModel",
     "ServerOptimizer",

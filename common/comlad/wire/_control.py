@@ -200,11 +200,19 @@ def _parse_scales(data: bytes, columns: int) -> Scales | None:
 
 
 def encode_join(
-    devices: Sequence[int], process_key: bytes = b"", *, wants_model: bool = False
+    devices: Sequence[int],
+    process_key: bytes = b"",
+    *,
+    wants_model: bool = False,
+    last_run: pb.FinishedRun | None = None,
 ) -> bytes:
     """Serialize the first message of a stream. Without `devices`, the certificate selects them."""
     join = pb.Join(
-        device_ids=devices, protocol=PROTOCOL, process_key=process_key, wants_model=wants_model
+        device_ids=devices,
+        protocol=PROTOCOL,
+        process_key=process_key,
+        wants_model=wants_model,
+        last_run=last_run,
     )
     return pb.TrainRequest(join=join).SerializeToString()
 

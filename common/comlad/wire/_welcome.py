@@ -22,7 +22,7 @@ from comlad.datasets import (
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import ESTIMATORS, Estimator
 from comlad.experiment import PreparedRun, Setup, check_compatibility
-from comlad.method import Downlink, Local, LocalUpdate, StateLayout, device_method
+from comlad.method import Downlink, Local, LocalUpdate, ScriptSettings, StateLayout, device_method
 from comlad.privacy import Privacy, with_noise
 from comlad.problems import (
     PROBLEMS,
@@ -83,6 +83,7 @@ class Welcome:
     privacy: Privacy | None = None
     run_id: str = UNRECORDED_RUN_ID
     run_name: str = ""
+    script_settings: ScriptSettings = field(default_factory=ScriptSettings)
     token: bytes = field(default=b"", compare=False, repr=False)
 
     def group(
@@ -125,10 +126,12 @@ class Welcome:
         return device_group(method, keys, attack=attack, options=options, secrets=secrets)
 
     def training_settings(self) -> "Welcome":
-        """Return the Welcome without the settings that do not affect how a device computes."""
+        """Return the Welcome without the settings that a device adopts in the middle of a run."""
         # With [privacy], the number of rounds determines the noise.
         rounds = self.rounds if self.privacy else 0
-        return replace(self, rounds=rounds, evaluation_every=1, run_name="")
+        return replace(
+            self, rounds=rounds, evaluation_every=1, run_name="", script_settings=ScriptSettings()
+        )
 
     @property
     def device_state(self) -> StateLayout:
@@ -244,6 +247,7 @@ def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
         protocol=PROTOCOL,
         audited=experiment.audit is not None,
         run_name=experiment.name,
+        script_settings=experiment.script.text,
     )
 
     privacy = experiment.privacy
@@ -286,6 +290,8 @@ def decode_welcome(
     stages = [_decode_component(COMPRESSORS, component, code) for component in message.compressors]
     with _from_server("compressors"):
         compressor = chain_compressors(stages)
+    with _from_server("script settings"):
+        script_settings = ScriptSettings.from_text(message.script_settings)
     return Welcome(
         device_count=message.device_count,
         dimension=message.dimension,
@@ -308,6 +314,7 @@ def decode_welcome(
         privacy=_decode_privacy(message) if message.HasField("privacy") else None,
         run_id=message.run_id,
         run_name=message.run_name,
+        script_settings=script_settings,
     )
 
 

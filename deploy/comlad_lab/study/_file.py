@@ -492,18 +492,22 @@ def require_known(key: str, name: str, known: Collection[str]) -> None:
     require(name in known, key, name, f"must be one of {list(known)}", code="unknown-name")
 
 
-def _with_overrides(tables: Tables, changes: Tables) -> dict[str, Any]:
-    """Apply overrides: a table with a `kind` replaces the old table; other tables are merged."""
+def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
+    """Apply overrides: a table with a `kind` replaces the old table; other tables are merged.
+
+    `parent` is "script." inside [script], where `kind` is an ordinary setting.
+    """
     result = dict(tables)
     for key, change in changes.items():
         old = result.get(key)
         # A preset may be written as a bare name. Expand it, so that its keys can be overridden.
-        if key == "preset" and isinstance(old, str):
+        if parent + key == "preset" and isinstance(old, str):
             old = {"kind": old}
 
-        is_mergeable = isinstance(change, Mapping) and not replaces_table(key, change)
+        is_mergeable = isinstance(change, Mapping) and not replaces_table(parent + key, change)
         if is_mergeable and isinstance(old, Mapping):
-            result[key] = _with_overrides(old, change)
+            inner_parent = "script." if key == "script" else parent
+            result[key] = _with_overrides(old, change, inner_parent)
         else:
             result[key] = change
     return result

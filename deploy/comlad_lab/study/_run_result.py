@@ -330,7 +330,10 @@ def result_key(
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
     # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
+    script_settings = tables.pop("script", None)  # its strings are never references
     tables, digests = without_directories(tables)
+    if script_settings is not None:
+        tables["script"] = script_settings
 
     files = {name: digest.hex() for name, digest in digests.items()}
     content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}

@@ -8,8 +8,26 @@ Read `_run.py` first: it is the API that a script uses. `_process.py` is the dev
 `_channel.py` describes their messages.
 """
 
+from comlad_device.script._facts import RunFacts
 from comlad_device.script._initial import save_initial
-from comlad_device.script._process import ScriptError, ScriptProcess
+from comlad_device.script._launcher import ScriptLauncher
+from comlad_device.script._process import (
+    OutdatedScriptError,
+    RunReplacedError,
+    ScriptError,
+    ScriptProcess,
+)
 from comlad_device.script._run import Round, Run, join
 
-__all__ = ["Round", "Run", "ScriptError", "ScriptProcess", "join", "save_initial"]
+__all__ = [
+    "OutdatedScriptError",
+    "Round",
+    "Run",
+    "RunFacts",
+    "RunReplacedError",
+    "ScriptError",
+    "ScriptLauncher",
+    "ScriptProcess",
+    "join",
+    "save_initial",
+]

@@ -14,6 +14,9 @@ exchange these messages, in order:
 With error feedback, the model of a round is not the global one. The global model then follows as a
 third vector whenever the script is to evaluate it.
 
+Each round and the final model carry the current facts. A script that has trained with outdated
+facts sends "outdated" with a reason instead of its reply; see `_facts.py`.
+
 Either side may send "error" with a reason instead, and then closes the channel.
 """
 

@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import asdict
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, cast
@@ -18,6 +19,7 @@ from comlad.method import ScriptResult, ScriptUpdate
 from comlad.problems import ExternalObjective
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
+from comlad_device.script._facts import Readings, RunFacts
 
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
@@ -26,6 +28,14 @@ _NO_WEIGHTS = np.empty(0)
 
 class ScriptError(ComladError):
     """A training script that has failed, or has exited before the run was over."""
+
+
+class OutdatedScriptError(ScriptError):
+    """A script that cannot continue its resumed run, although a fresh script could."""
+
+
+class RunReplacedError(ScriptError):
+    """The server's run is no longer the one that the script has joined."""
 
 
 class ScriptProcess:
@@ -54,7 +64,10 @@ class ScriptProcess:
         self._channel: ScriptChannel | None = None
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
-        self._welcome: dict[str, Any] | None = None
+        self._welcome: dict[str, Any] | None = None  # the fields that are fixed for a run
+        self._facts: RunFacts | None = None
+        self._seen_facts: Readings = {}  # the facts on which the latest result depends
+        self._is_outdated = False
         # The number of the latest round, and the digest of the model that it started from.
         self._task: tuple[int, bytes] | None = None
         self._result: ScriptResult | None = None  # None while the script is training
@@ -84,27 +97,42 @@ class ScriptProcess:
         """Wait until the script calls `comlad.join`, and return its connection options."""
         return self._expect().fields
 
-    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, rounds: int) -> None:
-        """Let the script compare its model with the server's; raises ScriptError on a mismatch."""
+    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, facts: RunFacts) -> None:
+        """Let the script compare its model with the server's. Call this after each connection.
+
+        Raises:
+            RunReplacedError: The script has joined a different run.
+            ScriptError: The models do not match.
+        """
         objective = cast("ExternalObjective", stage.objective)
         fields = {
             "layout": objective.layout.to_json(),
             "weighs": weights_by_samples(objective.problem),
-            "device_count": stage.device_count,
+            "run_id": facts.id,
             "seed": int.from_bytes(key[:4]),
         }
         if self._welcome is not None:  # the device has reconnected
             if fields != self._welcome:
-                reason = "the server now runs a different experiment; start the script again"
-                raise ScriptError(reason)
+                raise RunReplacedError(
+                    "the server has started a different run; start the script again, or use "
+                    "comlad-device --keep-running, which starts a fresh script for each run"
+                )
+            self.update_facts(facts)
             return
 
         self._welcome = fields
-        self._send("welcome", **fields, device=device, rounds=rounds)
+        self._facts = facts
+        self._send_with_facts("welcome", **fields, device=device)
         ready = self._expect()
         self.initial = ready.vectors[0]
         self.has_local_tensors = ready.fields["has_local_tensors"]
         self._evaluates = ready.fields["evaluates"]
+
+    def update_facts(self, facts: RunFacts) -> None:
+        """Use these facts from the next round on."""
+        self._facts = facts
+        if facts.changes_since(self._seen_facts):
+            self._task = None  # if the server repeats the round, the script must train again
 
     def start(
         self,
@@ -115,6 +143,7 @@ class ScriptProcess:
         global_model: Array | None = None,
     ) -> None:
         """Send a round to the script, unless the script already has it."""
+        self._check_in_loop()
         self.initial = None
         if self._task == (round, base):
             return
@@ -126,14 +155,21 @@ class ScriptProcess:
         if global_model is None or not is_due:
             global_model = _NO_WEIGHTS
         vectors = (model, buffers, global_model)
-        self._send("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
+        self._send_with_facts("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
 
     def result(self) -> ScriptResult:
-        """Wait for the script's reply; it is empty if the script has left."""
+        """Wait for the script's reply; it is empty if the script has left.
+
+        Raises:
+            OutdatedScriptError: The script has trained with an outdated fact about its run.
+        """
         if self._result is None:
             reply = self._receive()
             if reply is None:
                 reply = Message("reply", {"metrics": {}})
+            if reply.event == "outdated":
+                raise OutdatedScriptError(reply.fields["reason"])
+            self._seen_facts = reply.fields.get("seen_facts", {})
             samples = reply.fields.get("samples", 0)
             self._result = ScriptResult(reply.fields["metrics"], samples, *reply.vectors)
         return self._result
@@ -144,14 +180,14 @@ class ScriptProcess:
         Raises:
             ScriptError: The script has already left its loop with an earlier final model.
         """
-        if self.has_final_model:
-            problem = "the server has restarted, and replaced the final model that the script has"
-            raise ScriptError(f"{problem}; start the script again")
+        self._check_in_loop()
         if self._task is not None:
             self.result()  # the script may still be training
         self.has_final_model = not self.failure.done()
         self._result = None
-        self._send("final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates)
+        self._send_with_facts(
+            "final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
+        )
         return self.result().metrics
 
     def wait(self) -> None:
@@ -178,7 +214,7 @@ class ScriptProcess:
             self._raise_in_script(reason)
             return
         with suppress(subprocess.TimeoutExpired):  # a script that has left may still be writing
-            self._process.wait(_GRACE_S if self.failure.done() else 0)
+            self._process.wait(_GRACE_S if self.failure.done() or self._is_outdated else 0)
         self.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_S)
@@ -193,12 +229,21 @@ class ScriptProcess:
             with suppress(ProcessLookupError):
                 self._kill(self._process.pid, number)
 
+    def _check_in_loop(self) -> None:
+        if self.has_final_model:
+            problem = "the server has restarted, and replaced the final model that the script has"
+            raise OutdatedScriptError(f"{problem}; start the script again")
+
     def _still_waiting(self) -> None:
         """Called regularly while this process waits for the script; it may raise to give up."""
 
     def _raise_in_script(self, reason: str) -> None:
         if not self.has_final_model:
             self._send("error", reason=reason)
+
+    def _send_with_facts(self, event: str, *vectors: Array, **fields: Any) -> None:
+        assert self._facts is not None
+        self._send(event, *vectors, facts=asdict(self._facts), **fields)
 
     def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
         if self._channel is not None:
@@ -230,6 +275,8 @@ class ScriptProcess:
                 self._channel = ScriptChannel(self._listener.accept())
             message = self._channel.receive()
             while message.event != "error":
+                if message.event == "outdated":
+                    self._is_outdated = True
                 self._inbox.put(message)
                 message = self._channel.receive()
             reason = message.fields["reason"]
@@ -246,6 +293,7 @@ class ScriptProcess:
             self._end(f"the script exited with status {status} before it called comlad.join")
 
     def _end(self, reason: str) -> None:
-        if not self.has_final_model and not self.failure.done():
+        is_expected = self.has_final_model or self._is_outdated
+        if not is_expected and not self.failure.done():
             self.failure.set_result(reason)
         self._inbox.put(None)

@@ -12,6 +12,7 @@ from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, total_size, views
+from comlad_device.script._facts import FactReader, RunConfig, RunFacts
 from comlad_device.script._guards import Guards
 from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
@@ -87,10 +88,13 @@ def _as_list(patterns: Iterable[str]) -> list[str]:
 class Run:
     """A device's participation in a run: a context manager, and an iterator over its rounds.
 
+    `config`, `rounds` and `device_count` can change when the server resumes the run, so read them
+    inside the loop. `Round.send` refuses an update that may depend on an outdated value.
+
     Attributes:
+        id: The run's random id, as 32 hexadecimal digits. A resumed run keeps its id.
+        config: The experiment's [script] table, as a read-only mapping.
         device: The id of this device, from 0 to `device_count` − 1.
-        device_count: The number of devices in the run.
-        rounds: The number of rounds of the run. A slow or restarted device receives fewer.
         seed: A 32-bit seed that depends on the experiment's seed and on the device.
     """
 
@@ -118,8 +122,9 @@ class Run:
             self._site.send("join", **options)
             welcome = self._site.receive().fields
             self.device: int = welcome["device"]
-            self.device_count: int = welcome["device_count"]
-            self.rounds: int = welcome["rounds"]
+            self._facts = FactReader(RunFacts(**welcome["facts"]))
+            self.id: str = self._facts.facts.id
+            self.config: Mapping[str, Any] = RunConfig(self._facts)
             self.seed: int = welcome["seed"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
@@ -128,6 +133,21 @@ class Run:
         except BaseException as error:
             self._close(error)
             raise
+
+    @property
+    def name(self) -> str:
+        """The experiment's name. The server chooses it, so do not use it as a path; use `id`."""
+        return self._facts.facts.name
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds of the run. A slow or restarted device receives fewer."""
+        return self._facts.read("run.rounds").rounds
+
+    @property
+    def device_count(self) -> int:
+        """The number of devices in the run."""
+        return self._facts.read("run.device_count").device_count
 
     def _send_ready(self, tensors: ModelTensors) -> None:
         """Check the model against the server's layout, and send its weights to the device."""
@@ -157,6 +177,7 @@ class Run:
             raise StopIteration
 
         message = self._site.receive()
+        self._facts.update(RunFacts(**message.fields["facts"]))
         weights, buffers, global_weights = message.vectors
         is_global = message.fields["is_global"]
         self._has_final_model = message.event == "final"
@@ -257,6 +278,7 @@ class Round:
         if not self._agree_to_end(skip_reason=None):
             return
 
+        self._require_current_facts()
         run = self._run
         layout = run._layout
         check_all_ranks_joined(run._site)
@@ -304,6 +326,7 @@ class Round:
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
         self._start = np.empty(0)
+        fields["seen_facts"] = self._run._facts.seen
         self._run._site.send("reply", *vectors, metrics=self._run._scores.take(), **fields)
 
     def _sample_count(self, samples: Any) -> int:
@@ -316,6 +339,16 @@ class Round:
             hint,
         )
         return int(samples)
+
+    def _require_current_facts(self) -> None:
+        """Leave the run if any rank may have trained with an outdated fact."""
+        run = self._run
+        for reason in run._site.exchange(run._facts.outdated_reason()):
+            if reason is not None:
+                run._site.leave("outdated", reason=reason)
+                raise ComladError(reason, code="mismatch")
+        for warning in run._facts.take_warnings():
+            self._warn(warning)
 
     def _require_open(self, method: str) -> None:
         if not self.is_open:

@@ -1,0 +1,151 @@
+"""The facts about a run that a script can read, and the rule that keeps them current.
+
+A resumed run may have a different number of rounds, a different number of devices, or different
+[script] settings. The device sends the current facts with every round. However, a script may have
+built something from an old value, such as an optimizer or a schedule. Each read is therefore
+recorded, and an update is sent only if the script last saw the current value of every fact that it
+has ever read.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from typing import Any, NoReturn
+
+# Maps the name of a fact, as a script writes it, to its value as text. Text distinguishes 1 from
+# 1.0 and from true, and is immutable.
+Readings = dict[str, str]
+
+_CONFIG_KEYS = "the list of keys in run.config"
+_UNSET = "unset"
+
+
+@dataclass(frozen=True, slots=True)
+class RunFacts:
+    """The server's description of its run. Only the id is the same after every resume."""
+
+    id: str
+    name: str
+    rounds: int
+    device_count: int
+    config: dict[str, Any] = field(default_factory=dict)
+
+    def readings(self) -> Readings:
+        """The facts that can affect training. The name is only a label."""
+        values = {
+            "run.rounds": self.rounds,
+            "run.device_count": self.device_count,
+            _CONFIG_KEYS: sorted(self.config),
+        }
+        for key, value in self.config.items():
+            values[_setting_name(key)] = value
+        return {name: json.dumps(value) for name, value in values.items()}
+
+    def changes_since(self, seen: Readings) -> dict[str, str]:
+        """Map the name of each fact that no longer has the value in `seen` to a description."""
+        current = self.readings()
+        changes = {}
+        for name, old in seen.items():
+            new = current.get(name, _UNSET)
+            if new != old:
+                changes[name] = f"{name} has changed from {old[:60]} to {new[:60]}"
+        return changes
+
+
+class FactReader:
+    """Gives a script the current facts, and records the values that it has seen.
+
+    Attributes:
+        facts: The current facts. Reading them directly is not recorded.
+        seen: The value that the script saw when it last read each fact.
+    """
+
+    def __init__(self, facts: RunFacts) -> None:
+        self.facts = facts
+        self.seen: Readings = {}
+        self._current = facts.readings()
+        self._seen_before_loop: Readings | None = None  # None until the first round
+
+    def read(self, name: str) -> RunFacts:
+        """Record that the script reads a fact, and return the current facts."""
+        self.seen[name] = self._current.get(name, _UNSET)
+        return self.facts
+
+    def update(self, facts: RunFacts) -> None:
+        """Begin a round with these facts."""
+        if self._seen_before_loop is None:
+            self._seen_before_loop = dict(self.seen)
+        self.facts = facts
+        self._current = facts.readings()
+
+    def outdated_reason(self) -> str | None:
+        """Explain why the script must not send its update; None if it may."""
+        changes = self.facts.changes_since(self.seen)
+        if not changes:
+            return None
+        return (
+            f"{', and '.join(changes.values())}, but the script has not read the new value; read "
+            "it inside the loop before round.send(), or start the script again"
+        )
+
+    def take_warnings(self) -> list[str]:
+        """Warn once about each changed fact that the script also read before its loop."""
+        before_loop = self._seen_before_loop or {}
+        warnings = []
+        for name, change in self.facts.changes_since(before_loop).items():
+            del before_loop[name]
+            warnings.append(
+                f"{change}; the script has read the new value, but anything that it built from "
+                "the old value before the loop is unchanged"
+            )
+        return warnings
+
+
+class RunConfig(Mapping[str, Any]):
+    """The experiment's [script] table: a read-only mapping that always has the current values.
+
+    A nested table or array is returned as a new dict or list.
+    """
+
+    def __init__(self, reader: FactReader) -> None:
+        self._reader = reader
+
+    def __getitem__(self, key: str) -> Any:
+        config = self._reader.read(_setting_name(key)).config
+        if key not in config:
+            raise _MissingSettingError(_describe_missing(key, config))
+        return deepcopy(config[key])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._reader.read(_CONFIG_KEYS).config)
+
+    def __len__(self) -> int:
+        return len(self._reader.read(_CONFIG_KEYS).config)
+
+    def __setitem__(self, key: str, value: object) -> NoReturn:
+        raise TypeError("run.config is read-only; change a copy, such as dict(run.config)")
+
+    def __repr__(self) -> str:
+        return repr(self._reader.facts.config)  # printing the settings is not a read
+
+
+class _MissingSettingError(KeyError):
+    """A KeyError whose message is shown without quotes."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+def _setting_name(key: str) -> str:
+    return f"run.config[{key!r}]"
+
+
+def _describe_missing(key: str, config: Mapping[str, Any]) -> str:
+    problem = f"run.config has no key {key!r}"
+    similar = get_close_matches(str(key), config, n=1)
+    if similar:
+        problem += f" (did you mean {similar[0]!r}?)"
+    fix = f"add it to [script] in the server's experiment, or use run.config.get({key!r}, DEFAULT)"
+    return f"{problem}; {fix}"

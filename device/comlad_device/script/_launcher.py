@@ -1,0 +1,87 @@
+"""Start a device's training script, and replace it with a fresh one when necessary."""
+
+import shutil
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from comlad.errors import ConfigError
+from comlad_device.script._process import ScriptError, ScriptProcess
+
+
+class ScriptLauncher:
+    """Owns the one script that a device runs at a time. The arguments are as in `ScriptProcess`.
+
+    Attributes:
+        current: The running script; None before `start` and after `stop` or `wait`.
+        join_options: The arguments that the latest script passed to `comlad.join`.
+        failure: Completes with the reason if the current script leaves its run. It stays the same
+            when `start` replaces a script.
+    """
+
+    def __init__(self, command: Sequence[str] = (), variables: Mapping[str, str] = {}) -> None:
+        self._command = command
+        self._variables = variables
+        self.current: ScriptProcess | None = None
+        self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
+        self.join_options: dict[str, Any] = {}
+        self.failure = _new_failure()
+
+    def check_command(self) -> None:
+        """Raise ConfigError now if a later `start` would not find the program."""
+        if self._command and shutil.which(self._command[0]) is None:
+            message = f"cannot start the script: {self._command[0]!r} is not an executable program"
+            raise ConfigError(message, key="COMMAND", code="unavailable")
+
+    def start(self) -> ScriptProcess:
+        """End the current script, start a new one, and wait until it calls `comlad.join`.
+
+        Raises:
+            ConfigError: The command cannot be started.
+            ScriptError: The script exited before it called `comlad.join`.
+        """
+        self._end_current("a fresh script replaces this one")
+        script = ScriptProcess(self._command, self._variables)
+        self.current = script
+        self._watched = script
+        script.failure.add_done_callback(partial(self._report_failure, script))
+        self.join_options = script.join_options()
+        return script
+
+    def wait(self) -> None:
+        """Wait for the script to exit after its run; raises ScriptError if it fails."""
+        self._watched = None
+        try:
+            if self.current is not None:
+                self.current.wait()
+        finally:
+            self.current = None
+            self.failure = _new_failure()
+
+    def stop(self, reason: str) -> None:
+        """End the script after a failure; see `ScriptProcess.stop`."""
+        self._end_current(reason)
+        self.failure = _new_failure()
+
+    def _end_current(self, reason: str) -> None:
+        script = self.current
+        if script is None:
+            return
+        self._watched = None  # its exit is not a failure
+        if script.has_final_model:  # it may still be saving that model
+            with suppress(ScriptError):
+                script.wait()
+        script.stop(reason)
+        self.current = None
+
+    def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:
+        if script is self._watched:
+            self.failure.set_result(failure.result())
+
+
+def _new_failure() -> Future[str]:
+    failure: Future[str] = Future()
+    failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
+    return failure
