@@ -1,0 +1,205 @@
+"""The server's operator steers the sites: [script], resumed runs, and --keep-running."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import settings_script
+from cluster import PATIENCE_S, free_address, wait_until
+from expected_errors import raises
+from loopback import loopback_server
+
+import comlad
+from comlad.runs import RunReader
+from comlad_lab.replay import replay_run
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = [sys.executable, settings_script.__file__]
+DEVICE = [sys.executable, "-m", "comlad_device"]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial({"w": np.zeros(1)}, "initial.safetensors")
+
+
+def experiment(name: str = "first", rounds: int = 4, **script: Any) -> dict[str, Any]:
+    return {
+        "name": name,
+        "rounds": rounds,
+        "preset": "fedavg",
+        "devices": {"count": 1},
+        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "script": script,
+    }
+
+
+@contextmanager
+def site(address: str, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+    """The process of device 0. Its log goes to the file "site.log"."""
+    variables = {**os.environ, "COMLAD_SERVER": address, "COMLAD_DEVICE": "0"}
+    with (
+        Path("site.log").open("wb") as log,
+        subprocess.Popen(command, env=variables, stderr=log) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def site_log() -> str:
+    return Path("site.log").read_text("utf-8")
+
+
+def started_scripts() -> list[str]:
+    return Path("starts").read_text("utf-8").splitlines()
+
+
+def finish(tables: dict[str, Any], address: str, directory: str = ".") -> tuple[float, Any]:
+    """Run or resume an experiment, and return its final weight and its summary."""
+    with loopback_server(tables, Path(directory), listen=address, resume=True) as server:
+        summary = server.finish()
+    return np.load(server.out / "model.npy").item(), summary
+
+
+def stop_in_round_2(tables: dict[str, Any], address: str, directory: str = ".") -> None:
+    """Stop the server while the script computes round 2, whose result the device then keeps."""
+    Path("hold").touch()
+    with loopback_server(tables, Path(directory), listen=address) as server:
+        wait_until(Path("holding").exists, "round 2")
+        server.stop()
+    Path("hold").unlink()
+
+
+class TestChangedSettings:
+    def test_a_running_script_repeats_its_round_with_the_new_value(self) -> None:
+        address = free_address()
+        with site(address, *SCRIPT) as script:
+            stop_in_round_2(experiment(step=1), address)
+            weight, summary = finish(experiment(step=10, rounds=5), address)
+            assert script.wait(PATIENCE_S) == 0, site_log()
+
+        assert weight == 2 * 1 + 3 * 10
+        assert started_scripts() == [f"{summary['run_id']} first"]
+        assert "anything that it built from the old value before the loop" in site_log()
+        assert summary["script_history"] == [
+            {"from_round": 0, "rounds": 4, "device_count": 1, "config": {"step": 1}},
+            {"from_round": 2, "rounds": 5, "device_count": 1, "config": {"step": 10}},
+        ]
+
+    def test_a_device_replaces_a_script_that_keeps_the_old_value(self) -> None:
+        address = free_address()
+        with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
+            stop_in_round_2(experiment(step=1), address)
+            weight, summary = finish(experiment(step=10), address)
+            assert device.wait(PATIENCE_S) == 0, site_log()
+
+        assert weight == 2 * 1 + 2 * 10
+        assert len(started_scripts()) == 2
+        assert summary["faults"]["missing"] == 0
+
+    def test_a_directly_started_script_that_keeps_the_old_value_fails(self) -> None:
+        address = free_address()
+        with site(address, *SCRIPT, "early") as script:
+            stop_in_round_2(experiment(step=1), address)
+            with loopback_server(
+                experiment(step=10), Path(), listen=address, resume=True
+            ) as server:
+                assert script.wait(PATIENCE_S) == 1
+                summary = server.stop()
+
+        assert summary["rounds"] == 2
+        assert "run.config['step'] has changed from 1 to 10, but the script has not" in site_log()
+
+    @pytest.mark.parametrize("mode", ["loop", "early"])
+    def test_a_replay_follows_the_recorded_values_or_refuses(self, mode: str) -> None:
+        tables = experiment(rounds=2, step=1)
+        tables["devices"]["command"] = [*SCRIPT, mode]
+        first = comlad.run(tables, out="out", progress=False)
+        changes = {"rounds": 3, "script.step": 10}
+        resumed = comlad.run(tables, changes, out="out", resume=True, progress=False)
+        reader = RunReader(Path("out"))
+        reader.rows()
+
+        assert resumed.model.item() == 2 * 1 + 10
+        assert started_scripts() == [f"{first.summary['run_id']} first"] * 2
+        if mode == "loop":
+            assert replay_run(reader, None).equal
+        else:
+            with raises("conflict", "--replay"):
+                replay_run(reader, None)
+
+
+@pytest.mark.long
+def test_a_site_takes_part_in_one_run_after_another() -> None:
+    address = free_address()
+    with site(address, *DEVICE, "--keep-running", "--save=models", "--", *SCRIPT) as device:
+        first_weight, first = finish(experiment(step=1), address, "first")
+
+        # The finished run is served again. The device asks, but does not join.
+        with loopback_server(
+            experiment(step=1), Path("first"), listen=address, resume=True, stay_s=PATIENCE_S
+        ) as server:
+            server.finish()
+        assert server.count("told") == 1
+        assert len(started_scripts()) == 1
+
+        extended_weight, _ = finish(experiment(step=1, rounds=6), address, "first")
+
+        # The script fails in this run, because its setting is missing.
+        with loopback_server(experiment("broken"), Path("broken"), listen=address) as server:
+            wait_until(lambda: "trying again in 2 s" in site_log(), "the second failure")
+            server.stop()
+
+        stop_in_round_2(experiment("replaced", step=100), address, "replaced")
+        last_weight, last = finish(experiment("../last", step=1), address, "last")
+        wait_until(lambda: site_log().count("waiting for the next run") == 3, "the end of the run")
+        assert device.poll() is None
+
+    assert (first_weight, extended_weight, last_weight) == (4, 6, 4)
+    assert "run.config has no key 'step'; add it to [script]" in site_log()
+    assert started_scripts()[-1] == f"{last['run_id']} ../last"
+    saved = {path.parent.name: np.load(path).item() for path in Path("models").glob("*/model.npy")}
+    assert saved == {
+        f"first-{first['run_id'][:8]}": 4,
+        f"first-{first['run_id'][:8]}-2": 6,
+        f"last-{last['run_id'][:8]}": 4,
+    }
+
+
+@pytest.mark.long
+def test_the_privacy_budget_holds_across_runs() -> None:
+    rows = np.random.default_rng(0).normal(size=(50, 2))
+    np.savetxt("data.csv", np.c_[rows, rows[:, 0] > 0], "%g", ",", header="a,b,y", comments="")
+    problem = {"kind": "softmax-regression", "data": "devices", "label": "y"}
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 1},
+        "problem": problem | {"columns": ["a", "b"], "classes": ["0", "1"], "standardize": False},
+        "step": {"learning_rate": 0.1},
+        "privacy": {"epsilon": 1.0, "delta": 1e-5, "clip": 1.0, "mode": "protected"},
+    }
+    options = ["--keep-running", "--data=data.csv", "--ledger=ledger.jsonl", "--max-epsilon=1.6"]
+
+    address = free_address()
+    with site(address, *DEVICE, *options) as device:
+        for directory in ("first", "second"):
+            with loopback_server(tables, Path(directory), listen=address) as server:
+                server.finish()
+        with loopback_server(tables, Path("third"), listen=address) as server:
+            wait_until(lambda: site_log().count("exceeds --max-epsilon") == 2, "two refusals")
+            assert server.stop()["accepted"] == 0
+        assert device.poll() is None
+
+    entries = [json.loads(line) for line in Path("ledger.jsonl").read_bytes().splitlines()]
+    assert [(entry["rounds"], entry["finished"]) for entry in entries] == [(2, True), (2, True)]
