@@ -12,7 +12,7 @@ from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, total_size, views
-from comlad_device.script._facts import FactReader, RunConfig, RunFacts
+from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
 from comlad_device.script._guards import Guards
 from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
@@ -326,7 +326,10 @@ class Round:
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
         self._start = np.empty(0)
-        fields["seen_facts"] = self._run._facts.seen
+        seen_facts: Readings = {}
+        for seen_by_rank in self._run._site.exchange(self._run._facts.seen):
+            seen_facts |= seen_by_rank
+        fields["seen_facts"] = seen_facts
         self._run._site.send("reply", *vectors, metrics=self._run._scores.take(), **fields)
 
     def _sample_count(self, samples: Any) -> int:
@@ -345,7 +348,7 @@ class Round:
         run = self._run
         for reason in run._site.exchange(run._facts.outdated_reason()):
             if reason is not None:
-                run._site.leave("outdated", reason=reason)
+                run._site.send("outdated", reason=reason)
                 raise ComladError(reason, code="mismatch")
         for warning in run._facts.take_warnings():
             self._warn(warning)
