@@ -141,7 +141,8 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
     if interval_s := summary.get("checkpoint_interval_s"):
         yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
     if lost := summary.get("lost_states"):
-        yield "restart", [f"{len(lost)} of the devices lost their estimator state"]
+        ids = format_ids(int(device) for device in lost)
+        yield "restart", [f"{len(lost)} of the devices lost their state: {ids}"]
 
     if summary.get("stopped"):
         yield "stopped", [summary["stopped"]]

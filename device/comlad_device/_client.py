@@ -28,6 +28,7 @@ from comlad.rounds import (
     AttackOptions,
     DeviceGroup,
     DeviceStates,
+    LastAccepted,
     Secrets,
     StateHistory,
     StateRequest,
@@ -56,7 +57,12 @@ from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget
 from comlad_device._pending_reply import Computed, PendingReply
 from comlad_device._protection import check_privacy, protected_group
-from comlad_device._rpc import TrainStream, TransferLog, fetch_estimator_state
+from comlad_device._rpc import (
+    TrainStream,
+    TransferLog,
+    fetch_estimator_state,
+    report_lost_final_state,
+)
 from comlad_device._state_files import StateFiles, open_state_files
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_device.script import OutdatedScriptError, RunFacts, ScriptProcess
@@ -69,6 +75,10 @@ _CONFIRM_TIMEOUT_S = 30.0
 _LOST_STATE_WARNING = (
     "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
     "earlier process saved that state, restart with the same --state directory"
+)
+_LOST_SCRIPT_STATE_WARNING = (
+    "device %d has lost its state after round %d, so its script continues from a fresh state; "
+    "restarts must use the same --state directory, and the same state= and keep_local"
 )
 
 
@@ -183,8 +193,7 @@ class Client:
             self._last_run = pb.FinishedRun(run_id=self.run_id, rounds=rounds)
             if self.ledger is not None:
                 self.ledger.finish()
-            if self._files is not None and self.state == "auto":
-                self._files.delete()
+            self._release_states()
         return rounds
 
     @property
@@ -293,6 +302,7 @@ class Client:
                         raise _UnknownStateError(reason)
                 case pb.FinalModel() if self.final is not None:
                     local = joined.group.method.local
+                    await self._restore_final_state(stream, joined.group, event)
                     await self.final.receive(stream, event, joined.welcome, local)
                 case pb.Finished(rounds=count):
                     await stream.finish()
@@ -312,6 +322,24 @@ class Client:
             self._pending.start(assignment, compute, may_block=may_block)
         self._assignment = None
         await self._pending.send(stream)
+
+    async def _restore_final_state(
+        self, stream: TrainStream, group: DeviceGroup, offer: pb.FinalModel
+    ) -> None:
+        """Return a script to the state that belongs to the final model, or report its loss."""
+        if self.script is None:
+            return
+        await self._pending.discard()
+        device = group.devices[0]
+        replies = map(LastAccepted, offer.last_accepted, offer.state_checksums)
+        accepted = next(replies, None)
+        state = self._history.final_state(device, accepted, group.method.state)
+        self.script.continue_from(state)
+
+        next_round = offer.rounds if accepted is None else accepted.next_round
+        if next_round and self.script.lacks_state(state):
+            logger.warning(_LOST_SCRIPT_STATE_WARNING, device, next_round - 1)
+            await report_lost_final_state(stream, device)
 
     async def _upload_state(self, stream: TrainStream, request: pb.StateRequest) -> None:
         """Send the state that an audit asks for, or continue an interrupted upload."""
@@ -515,9 +543,19 @@ class Client:
     def _load_states(self, run: Welcome) -> None:
         """Continue from the states that an earlier process has saved, if any."""
         self._has_loaded_states = True
-        self._files = open_state_files(self.state, run)
+        signature = "" if self.script is None else self.script.snapshots.signature
+        self._files = open_state_files(self.state, run, signature)
         if self._files is not None:
             self._history = self._files.load()
+
+    def _release_states(self) -> None:
+        """Free the disk after the run, except for a script's state, which an extension needs."""
+        if self._files is None:
+            return
+        if self.script is not None:
+            self._files.mark_finished(self._history)
+        elif self.state == "auto":
+            self._files.delete()
 
     def _close_files(self) -> None:
         if self._files is not None:
@@ -533,6 +571,7 @@ class Client:
         The result is None if the round closes before a lost state has been downloaded.
         """
         states, lost = self._history.states_before(assignment, group.devices, group.method.state)
+        lost = tuple(slot for slot in lost if group.method.lacks_state(group.devices[slot], {}))
         if not lost:
             return states
 
@@ -543,7 +582,10 @@ class Client:
             state = await fetch_estimator_state(stream, group, assignment, slot)
             if state is None:
                 return None
-            self._history.recover(device, assignment.last_accepted[slot], state)
+            accepted = assignment.last_accepted[slot]
+            self._history.recover(device, accepted, state)
+            if self.script is not None:
+                logger.warning(_LOST_SCRIPT_STATE_WARNING, device, accepted.next_round - 1)
 
         states, _ = self._history.states_before(assignment, group.devices, group.method.state)
         return states

@@ -203,6 +203,15 @@ async def fetch_estimator_state(
         raise MessageError(f"the estimator state has no vector {error}", code="missing") from error
 
 
+async def report_lost_final_state(stream: TrainStream, device: int) -> None:
+    """Tell the server that a device's script evaluates the final model without its state."""
+    request = pb.FetchEstimatorStateRequest(device_id=device, token=stream.token)
+    log = TransferLog("reporting the lost state", 0)
+    limit = estimator_state_bound(0, 0)
+    async for _ in _fetch(stream.channel, "FetchEstimatorState", request, limit=limit, log=log):
+        pass
+
+
 async def _fetch(
     channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: "TransferLog"
 ) -> AsyncIterator[bytes]:

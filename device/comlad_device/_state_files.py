@@ -3,15 +3,21 @@
 Each vector is written once, to its own file. `history.json` lists the files of each state. It is
 replaced after those files are complete, and before the reply is sent. Large vectors are then
 memory-mapped, so the states of earlier rounds use no memory.
+
+The state of a script outlives its run, because the run may be extended. Each new run therefore
+deletes the oldest states of earlier runs once they take too much space.
 """
 
 import json
 import logging
 import os
 import shutil
-from contextlib import suppress
+import time
+import zlib
+from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
+from tokenize import TokenError
 from typing import Any, Literal
 
 import numpy as np
@@ -28,27 +34,42 @@ from comlad.wire import Welcome
 logger = logging.getLogger(__name__)
 
 _INDEX_FILE = "history.json"
+_FINISHED_FILE = "finished"  # exists from the end of a run until its next round, if any
+# The space for the states of earlier runs. Each run counts with a minimum, to limit their number.
+_EARLIER_RUNS_BYTES = 2**32
+_MIN_RUN_BYTES = 2**22
+_ABANDONED_S = 30 * 24 * 3600  # an unfinished run counts as an earlier run after this idle time
+# A finished run with more state than this keeps none for the server's older checkpoints.
+_LARGE_RUN_BYTES = 10**8
 # Only larger vectors are memory-mapped: each mapped file counts against the limit of open files.
 _MAPPED_BYTES = 2**22
+# numpy parses the header of a file as Python source, so damage can cause all of these.
+_DAMAGE_ERRORS = (OSError, ValueError, KeyError, TypeError, EOFError, SyntaxError, TokenError)
 _NOT_SAVED_WARNING = (
     "cannot save the devices' state (%s), so a restart would lose it; "
     "pass a writable directory with --state"
 )
 
 
-def open_state_files(option: Path | Literal["auto"] | None, run: Welcome) -> "StateFiles | None":
+def open_state_files(
+    option: Path | Literal["auto"] | None, run: Welcome, signature: str = ""
+) -> "StateFiles | None":
     """Open the state files of a run; None if the states are not saved.
 
     Args:
         option: The value of --state. "auto" selects the XDG state directory if the run has a local
-            optimizer or its audits need the states, and otherwise saves nothing.
+            optimizer, its audits need the states, or a script's device has any state. Otherwise it
+            saves nothing.
+        run: The run's id and the devices select the directory.
+        signature: Identifies the structure of a script's state; empty if it has none. A changed
+            script gets a different directory, because the saved state does not fit it.
 
     Raises:
         ConfigError: The directory is in use, or an explicitly chosen directory is not writable.
     """
     if option is None:
         return None
-    owner = f"{run.run_id} {run.devices}"
+    owner = f"{run.run_id} {run.devices} {signature}"
     if option != "auto":
         try:
             return StateFiles(option, owner)
@@ -57,7 +78,9 @@ def open_state_files(option: Path | Literal["auto"] | None, run: Welcome) -> "St
             raise ConfigError(message, key="--state", code="unwritable") from error
 
     is_audited = run.audited and needs_commitments(run.device_state)
-    if run.local.optimizer is None and not is_audited:
+    layout = run.device_state
+    has_script_state = layout.has_script and (bool(signature) or layout.on_devices)
+    if not (layout.has_optimizer or is_audited or has_script_state):
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
@@ -75,6 +98,8 @@ class StateFiles:
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = parent / sha256(run.encode()).hexdigest()[:16]
+        if not self.directory.exists():
+            _delete_earlier_runs(parent)
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
         try:
             self._lock = lock(self.directory)
@@ -91,10 +116,17 @@ class StateFiles:
         path = self.directory / _INDEX_FILE
         if path.exists():
             try:
-                return StateHistory.from_json(json.loads(path.read_bytes()), self._read)
-            except (OSError, ValueError, KeyError, TypeError, EOFError) as error:
+                history = StateHistory.from_json(json.loads(path.read_bytes()), self._read)
+                self._verify_vectors()
+                return history
+            except _DAMAGE_ERRORS as error:
                 logger.warning("ignoring the damaged state in %s: %s", self.directory, error)
         return StateHistory()
+
+    def _verify_vectors(self) -> None:
+        for name, vector in self._vectors.items():
+            if not name.endswith(f"-{_checksum(vector)}.npy"):
+                raise ValueError(f"{name} does not match its checksum")
 
     def stored(self, before: DeviceStates, after: DeviceStates) -> DeviceStates:
         """Write the states that a round changed, and return `after` with the saved vectors.
@@ -151,6 +183,14 @@ class StateFiles:
                     with suppress(PermissionError):  # on Windows, while it is still mapped
                         path.unlink()
 
+    def mark_finished(self, history: StateHistory) -> None:
+        """Keep the final states for an extension of the run, until later runs need the space."""
+        with suppress(OSError):
+            if _size_of(self.directory) > _LARGE_RUN_BYTES:
+                history.forget_checkpoints()
+                self.save(history)
+            (self.directory / _FINISHED_FILE).touch()
+
     def delete(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -161,7 +201,7 @@ class StateFiles:
         """Write a vector unless it is already saved, and return its file name."""
         name = self._names.get(id(vector))
         if name is None:
-            name = f"{os.urandom(16).hex()}.npy"
+            name = f"{os.urandom(16).hex()}-{_checksum(vector)}.npy"
             with open_synced(self.directory / name) as file:
                 np.save(file, vector, allow_pickle=False)
         return name
@@ -174,3 +214,31 @@ class StateFiles:
             self._vectors[name] = vector
             self._names[id(vector)] = name
         return self._vectors[name]
+
+
+def _checksum(vector: NDArray[Any]) -> str:
+    return f"{zlib.crc32(np.ascontiguousarray(vector).data):08x}"
+
+
+def _size_of(directory: Path) -> int:
+    return sum(path.stat().st_size for path in directory.iterdir())
+
+
+def _delete_earlier_runs(parent: Path) -> None:
+    """Delete the oldest states of finished or abandoned runs, until the rest fit in their space."""
+    earlier_runs = []
+    for directory in parent.glob("[0-9a-f]" * 16):
+        with suppress(OSError):  # a different process may be deleting it
+            changed_at = directory.stat().st_mtime
+            is_idle = time.time() - changed_at > _ABANDONED_S
+            is_abandoned = is_idle and (directory / _INDEX_FILE).exists()
+            if is_abandoned or (directory / _FINISHED_FILE).exists():
+                earlier_runs.append((changed_at, _size_of(directory), directory))
+
+    total_bytes = 0
+    for _, size, directory in sorted(earlier_runs, reverse=True):
+        total_bytes += max(size, _MIN_RUN_BYTES)
+        if total_bytes > _EARLIER_RUNS_BYTES:
+            with suppress(OSError), closing(lock(directory)):  # fails if the run is in use again
+                logger.info("deleting the state of an earlier run in %s", directory)
+                shutil.rmtree(directory)

@@ -217,8 +217,7 @@ def _add_file_options(parser: ArgumentParser) -> None:
         "--state",
         metavar="DIR",
         help="directory for saving device state across restarts, or 'none'; by default, runs "
-        "with a [local] optimizer or audited state use ~/.local/state/comlad and clean it up at "
-        "the end",
+        "with a script's state, a [local] optimizer or audited state use ~/.local/state/comlad",
     )
     parser.add_argument(
         "--cache",

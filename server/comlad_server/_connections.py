@@ -291,6 +291,10 @@ class Connections:
         if self._by_device.get(device) is not stream:
             reason = f"device {device} is not on the stream with this token"
             raise _protocol_error(reason, Status.PERMISSION_DENIED, "device_id")
+        if self.final.is_due(stream) and not plan_id:
+            if (round := self.final.note_lost_state(device)) is not None:
+                self.emit("lost_state", round=round, device=device)
+            return {}
         if self._open_round is None or self._open_round.replies.plan_of(device).plan_id != plan_id:
             raise _protocol_error(
                 f"plan {plan_id} is not open", Status.FAILED_PRECONDITION, "plan_id"

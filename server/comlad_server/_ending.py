@@ -17,8 +17,9 @@ from comlad.estimators import Vector
 from comlad.experiment import PreparedRun
 from comlad.prediction import describe_model
 from comlad.process.tcp import ConnectionIndex, TcpCounter
+from comlad.rounds import LastAccepted
 from comlad.runs import SiteReport
-from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model
+from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model, with_last_accepted
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
@@ -34,13 +35,26 @@ class FinalModelSender:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
+        self.lost_states: set[int] = set()  # the scripts that evaluate it without their state
         self._coordinator = coordinator
+        self._last_accepted: Mapping[int, LastAccepted] | None = None
         self._rounds: int | None = None  # the number of rounds that produced the model
         # Returns the announcement, the digest and the model. It is None until `publish`.
         self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
 
-    def publish(self, prepared: PreparedRun, rounds: int, model: Vector, buffers: Vector) -> None:
-        """Make the model available. It is encoded only if a process asks for it."""
+    def publish(
+        self,
+        prepared: PreparedRun,
+        rounds: int,
+        model: Vector,
+        buffers: Vector,
+        last_accepted: Mapping[int, LastAccepted] | None,
+    ) -> None:
+        """Make the model available. It is encoded only if a process asks for it.
+
+        `last_accepted` tells scripts which of their states belongs to the model; None if unknown.
+        """
+        self._last_accepted = last_accepted if prepared.experiment.uses_scripts else None
         self._rounds = rounds
         description = describe_model(prepared, model)
         self._encode = cache(partial(encode_final_model, rounds, model, buffers, description))
@@ -63,9 +77,19 @@ class FinalModelSender:
         if not stream.wants_model or self._encode is None:
             return
         stream.drop_round()
+        announcement, _, _ = self._encode()
+        if self._last_accepted is not None:
+            replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
+            announcement = with_last_accepted(announcement, replies)
         with suppress(ConnectionError):  # it does not read its messages
-            announcement, _, _ = self._encode()
             stream.send(announcement)
+
+    def note_lost_state(self, device: int) -> int | None:
+        """Record that a script lacks its state; return the model's round, or None if repeated."""
+        if device in self.lost_states or self._last_accepted is None:
+            return None
+        self.lost_states.add(device)
+        return self._rounds
 
     def measure_progress(self, streams: Collection[Stream]) -> events.Measured:
         """Read the byte counts of the streams that have yet to confirm the model.

@@ -92,8 +92,8 @@ _WARNING_TEMPLATES = {
     "not_ready": "{devices} at {peer} disconnected during setup; see the device log for the reason",
     "gone": "{devices} disconnected",
     "replaced": "{devices} reconnected; closed the old connection",
-    "lost_state": "device {device} lost its estimator state, which the server cannot fully "
-    "restore; the model will differ from that of an uninterrupted run",
+    "lost_state": "device {device} lost its state, which the server cannot fully restore; the "
+    "results may differ from those of an uninterrupted run",
     "late": "round {round}: {devices} missed the deadline",
     "rejected": "rejected reply of device {device}: {reason}",
     "cut_off": "cut off {devices}: {reason}",

@@ -30,6 +30,7 @@ from comlad_server._traffic import LinkCounter
 from comlad_server._training import TrainingRun
 from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
 from comlad_server.audit_files import read_findings
+from comlad_server.checkpoint_files import last_accepted_in
 from comlad_server.checkpoints import (
     Checkpoint,
     Checkpoints,
@@ -196,7 +197,7 @@ def _connections_for_finished_run(
         model = np.load(out / "model.npy", mmap_mode="r")
         path = out / "buffers.npy"
         buffers = np.load(path) if path.exists() else NO_BUFFERS
-        connections.final.publish(prepared, rounds, model, buffers)
+        connections.final.publish(prepared, rounds, model, buffers, last_accepted_in(out, rounds))
     return connections
 
 

@@ -290,7 +290,13 @@ class TrainingRun:
             return False
         final = self.connections.final
         recorded = session.recorded_state
-        final.publish(self._prepared, session.state.round, recorded.model, recorded.buffers)
+        final.publish(
+            self._prepared,
+            rounds=session.state.round,
+            model=recorded.model,
+            buffers=recorded.buffers,
+            last_accepted=recorded.last_accepted,
+        )
         return bool(session.coordinator.final_missing)
 
     async def _deliver_final_model(self) -> None:
@@ -305,6 +311,7 @@ class TrainingRun:
 
         if missing := sorted(coordinator.final_missing):
             connections.emit("undelivered", devices=missing)
+        self._session.totals.add_lost_states(connections.final.lost_states)
         self._session.add_final_reports(
             connections.final.reports,
             missing=missing + coordinator.absent(),

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from comlad.errors import ConfigError
 from comlad.files import replacing
+from comlad.rounds import LastAccepted
 
 _FORMAT_VERSION = 6
 _HEADER_KEY = "header"
@@ -109,6 +110,15 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
         )
         raise ConfigError(message, code="unreadable")
     return header, arrays
+
+
+def last_accepted_in(directory: Path, rounds: int) -> dict[int, LastAccepted] | None:
+    """Each device's last accepted reply in a run's checkpoint; None if that cannot be read."""
+    path = checkpoint_path(directory, rounds)
+    with suppress(*_CORRUPTION_ERRORS), path.open("rb") as file:
+        rows = np.load(file, allow_pickle=False)["last_accepted"].tolist()
+        return {device: LastAccepted(next_round, checksum) for device, next_round, checksum in rows}
+    return None
 
 
 def remove_checkpoint(path: Path) -> None:

@@ -130,7 +130,7 @@ class Experiment:
 
     @property
     def device_state(self) -> StateLayout:
-        return StateLayout(self.estimator, self.local.optimizer)
+        return StateLayout(self.estimator, self.local.optimizer, self.uses_scripts)
 
     @property
     def uses_scripts(self) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
+from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, Protocol, Self, cast
 
 import numpy as np
@@ -31,7 +32,7 @@ from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
 from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
 
-# The gradient of each device, and the new state of its optimizer (empty without one).
+# The gradient of each device, and the new state of its optimizer or script, if any.
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 
 # The size of the sample count that follows the index bytes of a weighted update.
@@ -116,6 +117,13 @@ class LocalUpdate:
         rows = self._coded_gradients(batch, batch.model)
         gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
         return gradients, _no_states(len(rows))
+
+    def lacks_state(self, device: int, state: StateVectors) -> bool:
+        """Return True if the device's script keeps state, but `state` does not contain it."""
+        return False
+
+    def continue_from(self, device: int, state: StateVectors) -> None:
+        """Return a device to its state after the run, before it evaluates the final model."""
 
     def declining_devices(self, devices: Sequence[int]) -> set[int]:
         """Return those `devices` that chose to send no update in their latest round."""
@@ -248,6 +256,8 @@ class ScriptResult(NamedTuple):
     samples: int = 0  # the size of its training set; 0 if updates are not weighted
     change: Vector | None = None  # received model − trained model; None if it sends no update
     buffers: Vector | None = None  # the model's buffers after training, as one flat vector
+    # The snapshot of its own state. It is unchanged if the script sends no update.
+    state: StateVectors = MappingProxyType({})
 
 
 class Script(Protocol):
@@ -255,6 +265,12 @@ class Script(Protocol):
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
     has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
+
+    def lacks_state(self, state: StateVectors) -> bool:
+        """Return True if the script keeps state, but a device's state does not contain it."""
+
+    def continue_from(self, state: StateVectors) -> None:
+        """Select the device's state with which the next `start` or `finish` begins."""
 
     def start(
         self,
@@ -314,6 +330,7 @@ class ScriptUpdate(LocalUpdate):
             start_model = self.estimator.start_model(batch.model, state)
             is_own_model = keeps_own_model(self.estimator) or (start_model != batch.model).any()
             global_model = batch.model if is_own_model else None
+            script.continue_from(state)
             script.start(batch.round, base_hash.digest(), start_model, batch.buffers, global_model)
             # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The next loop adds
             # the second term.
@@ -325,7 +342,13 @@ class ScriptUpdate(LocalUpdate):
             if result.change is not None:
                 update.gradient += result.change
                 update.buffers = result.buffers
-        return updates, _no_states(len(updates))
+        return updates, [script.result().state for script in scripts]
+
+    def lacks_state(self, device: int, state: StateVectors) -> bool:
+        return self.scripts[device].lacks_state(state)
+
+    def continue_from(self, device: int, state: StateVectors) -> None:
+        self.scripts[device].continue_from(state)
 
     def declining_devices(self, devices: Sequence[int]) -> set[int]:
         return {device for device in devices if self.scripts[device].result().change is None}

@@ -14,7 +14,7 @@ from numpy.random import Generator
 
 from comlad.coding import Coding, DecodableCoding, coded_dtype
 from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
-from comlad.estimators import Estimator, Vector
+from comlad.estimators import Estimator, StateVectors, Vector
 from comlad.method._aggregator import RoundAggregator
 from comlad.method._downlink import DownlinkStage
 from comlad.method._local_steps import Local
@@ -35,13 +35,15 @@ MASK_KEY_BYTES = 16
 
 
 class StateLayout(NamedTuple):
-    """The state that a device keeps between rounds: its estimator's and its optimizer's.
+    """A device's state between rounds: that of its estimator, and of its optimizer or script.
 
-    Both are stored in one mapping, so that they are rolled back, saved and audited together.
+    All are stored in one mapping, so that they are rolled back, saved and audited together. Only a
+    device knows whether its script keeps state, so the server assumes that every script does.
     """
 
     estimator: Estimator
     optimizer: Optimizer | None
+    has_script: bool = False
 
     @property
     def has_optimizer(self) -> bool:
@@ -56,8 +58,13 @@ class StateLayout(NamedTuple):
 
     @property
     def on_devices(self) -> bool:
-        """True if devices keep any state between rounds."""
+        """True if devices keep any state between rounds, apart from that of their scripts."""
         return self.has_optimizer or self.estimator.state_size.device > 0
+
+    @property
+    def needs_last_accepted(self) -> bool:
+        """True if each round must tell the devices which of their replies was accepted last."""
+        return self.on_devices or self.has_script
 
     @property
     def is_stateful(self) -> bool:
@@ -67,17 +74,19 @@ class StateLayout(NamedTuple):
     @property
     def is_recoverable(self) -> bool:
         """True if the server has a copy of the whole state, so that a device can restore it."""
-        return not self.has_optimizer and self.vector_count == len(self.estimator.replicated)
+        if self.has_optimizer or self.has_script:
+            return False
+        return self.vector_count == len(self.estimator.replicated)
 
     @property
     def is_identified_by_reply(self) -> bool:
         """True if a saved state is identified by the CRC-32 of the reply that produced it.
 
-        An optimizer's state is saved to disk, where a different run may have left a state for the
-        same round. If the server mirrors one of the estimator's vectors, the checksum of that
-        vector tells the two states apart. Otherwise the checksum of the reply is used.
+        The state of an optimizer or a script is saved to disk, where an earlier attempt at the same
+        round may have left a state. If the server mirrors one of the estimator's vectors, the
+        checksum of that vector tells the two states apart. Otherwise the reply's checksum is used.
         """
-        return self.has_optimizer and not self.estimator.replicated
+        return (self.has_optimizer or self.has_script) and not self.estimator.replicated
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,7 +129,14 @@ class DeviceMethod:
 
     @cached_property
     def state(self) -> StateLayout:
-        return StateLayout(self.estimator, self.local.settings.optimizer)
+        has_script = isinstance(self.local, ScriptUpdate)
+        return StateLayout(self.estimator, self.local.settings.optimizer, has_script)
+
+    def lacks_state(self, device: int, state: StateVectors) -> bool:
+        """Return True if a device with an accepted reply needs more than this state to continue."""
+        if self.state.on_devices and not state:
+            return True
+        return self.local.lacks_state(device, state)
 
     @cached_property
     def possible_compressors(self) -> tuple[Compressor, ...]:

@@ -406,7 +406,7 @@ class _AttackedRound(Interceptor):
 
         Devices in other processes are simulated as if they took all local steps, and all their
         replies were accepted. A device of this group is simulated only if it has deviated from
-        these assumptions.
+        these assumptions, and never if it runs a script, which cannot train a round twice.
         """
         secrets = self._require_secrets()
         method = self.group.method
@@ -451,11 +451,12 @@ class _AttackedRound(Interceptor):
         """The messages of this group's devices that a simulation would reproduce, by device id."""
         full_steps = self.group.method.local.settings.steps
         steps = self.plan.steps
+        has_scripts = self.group.method.state.has_script
         messages = {}
         for slot, device in enumerate(self.group.devices):
             stopped_early = steps is not None and len(steps[slot]) < full_steps
             state_differs = self.states.get(device, NO_STATE).simulated is not None
-            if not stopped_early and not state_differs:
+            if has_scripts or not (stopped_early or state_differs):
                 messages[device] = visible[slot]
         return messages
 

@@ -187,7 +187,7 @@ def plan_round(
     permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn_permutation)
 
     last_accepted = None
-    if method.state.on_devices:
+    if method.state.needs_last_accepted:
         no_reply = LastAccepted()
         last_accepted = tuple(
             state.last_accepted.get(device, no_reply) for device in range(method.device_count)

@@ -25,8 +25,8 @@ from comlad.rounds._plan import Assignment, LastAccepted, ServerState
 class DeviceState(NamedTuple):
     """The state of one device between rounds.
 
-    `estimator` includes the optimizer's state. `simulated` is the same state as omniscient
-    attackers compute it, assuming that every reply was accepted; None if the two are equal.
+    `estimator` includes the state of the optimizer or script. `simulated` is the same state as
+    omniscient attackers compute it, assuming that every reply was accepted; None if they are equal.
     """
 
     estimator: StateVectors
@@ -140,6 +140,17 @@ class StateHistory:
                 states[device] = newest.rolled_back(accepted_state)
         return states, tuple(lost_slots)
 
+    def final_state(
+        self, device: int, accepted: LastAccepted | None, layout: StateLayout
+    ) -> StateVectors:
+        """A device's state after the run; empty if it is lost or no reply was accepted.
+
+        Without `accepted`, the device's latest reply is taken to be its last accepted one.
+        """
+        if accepted is None:
+            return self._latest.get(device, NO_STATE).estimator
+        return self._state_after(accepted, device, layout.estimator) or {}
+
     def recover(self, device: int, accepted: LastAccepted, state: StateVectors) -> None:
         """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
         self._recovered[device] = (accepted, state)
@@ -199,6 +210,11 @@ class StateHistory:
         self._next_round = assignment.round + 1
         self._recovery_rounds |= dict.fromkeys(self._recovered, assignment.round)
         self._recovered.clear()  # the recovered states were in `before`, and are now entries
+
+    def forget_checkpoints(self) -> None:
+        """Keep only the states that may follow each device's last accepted reply."""
+        for device, entries in self._entries.items():
+            self._entries[device] = dict(list(entries.items())[-2:])
 
     def to_json(self, name_of: Callable[[NDArray[Any]], str]) -> dict[str, Any]:
         """The history after `add` as a JSON object, with names in place of its vectors."""

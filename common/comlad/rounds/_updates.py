@@ -107,7 +107,7 @@ class Updates(ABC):
                 checksums[device] = fingerprint(new_state, estimator.replicated) or 0
                 if new_state:
                     states[device] = new_state
-        if not layout.is_stateful:
+        if not (layout.is_stateful or layout.needs_last_accepted):
             return state
 
         # With Byz-VR-MARINA, a device that missed a step restarts from an empty state.

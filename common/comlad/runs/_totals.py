@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from operator import add
 from typing import Any
 
@@ -45,7 +45,7 @@ class Totals:
         self.decode_failed = 0  # the number of rounds whose gradient code could not be decoded
 
         self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
-        self.recovered = [0] * devices  # how often the device has lost its estimator state
+        self.recovered = [0] * devices  # how often the device has lost its state
         # The last round in which the device's reply was accepted.
         self.last_accepted: list[int | None] = [None] * devices
         self.is_asynchronous = False  # true if any round allowed stale updates
@@ -276,8 +276,7 @@ class Totals:
                 self.measured[name][device] = numbers[device]
         for device, reason in (*record.stray, *record.participation.rejected.items()):
             self.reasons[device] = reason
-        for device in record.participation.recovered:
-            self.recovered[device] += 1
+        self.add_lost_states(record.participation.recovered)
         self._add_staleness(record, by_kind["accepted"])
 
     def _add_staleness(self, record: RoundRecord, accepted: Collection[int]) -> None:
@@ -322,6 +321,11 @@ class Totals:
         for device, build in record.mismatched_builds.items():
             self.mismatched_builds[str(device)] = build
         self.add_reports(record.round, participation.reports, record.sites)
+
+    def add_lost_states(self, devices: Iterable[int]) -> None:
+        """Count one loss of state for each of these devices."""
+        for device in devices:
+            self.recovered[device] += 1
 
     def add_reports(
         self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]

@@ -138,13 +138,24 @@ class SimulatedDevices:
         self.payloads.update(zip(group.devices, payloads, strict=True))
         return after
 
+    def finish(self, final: ServerState) -> list[int]:
+        """Return the scripts to their states after the run; the result lists the lost ones."""
+        local = self.group.method.local
+        lost = []
+        for device in self.group.devices:
+            state = self.states.get(device, NO_STATE).estimator
+            local.continue_from(device, state)
+            if device in final.last_accepted and local.lacks_state(device, state):
+                lost.append(device)
+        return lost
+
     def _recover(self, opened: OpenRound, lost: Collection[int]) -> None:
         """Replace lost estimator states with the server's copies.
 
         A state is also lost if a device has none although one of its replies was accepted, for
         example when an in-process run resumes a networked one.
         """
-        estimator = self.group.method.estimator
+        method = self.group.method
         states = dict(self.states)
         for device in opened.cohort.devices:
             plan = opened.replies.plan_of(device)
@@ -152,9 +163,9 @@ class SimulatedDevices:
             if not plan.last_accepted:
                 continue
             has_replied = plan.last_accepted[device].next_round > 0
-            if has_replied and (device in lost or not state.estimator):
+            if has_replied and (device in lost or method.lacks_state(device, state.estimator)):
                 server_copy = opened.estimator_states.get(device, {})
-                recovered = estimator.recover(server_copy, plan.model)
+                recovered = method.estimator.recover(server_copy, plan.model)
                 states[device] = state._replace(estimator=recovered)
                 self.coordinator.handle(events.Recovered(device))
         self.states = states

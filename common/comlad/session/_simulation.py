@@ -158,6 +158,7 @@ class Simulation:
             return
 
         final = session.recorded_state
+        session.totals.add_lost_states(self._devices.finish(final))
         reports: dict[int, SiteReport] = {}
         for process in self._processes:
             metrics = [

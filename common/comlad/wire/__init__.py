@@ -21,6 +21,7 @@ from comlad.wire._arrays import (
     estimator_state_bound,
     parse_state_chunk,
     state_chunks,
+    with_last_accepted,
 )
 from comlad.wire._broadcast import Broadcast
 from comlad.wire._chunks import Uploads
@@ -115,5 +116,6 @@ __all__ = [
     "starts_with_event",
     "state_chunks",
     "transport_bound",
+    "with_last_accepted",
     "with_scaled_problem",
 ]

@@ -15,7 +15,7 @@ from comlad.errors import ConfigError, MessageError
 from comlad.estimators import StateVectors, Vector
 from comlad.method import COUNTER_NAMES
 from comlad.problems import Arrays, Objective
-from comlad.rounds import StateRequest
+from comlad.rounds import LastAccepted, StateRequest
 from comlad.runs import ByteCount, Direction, MessagePart
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
@@ -122,6 +122,15 @@ def encode_final_model(
     digest = dataset.digest()
     final = pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256)
     return pb.TrainResponse(final_model=final).SerializeToString(), digest, dataset
+
+
+def with_last_accepted(announcement: bytes, last_accepted: Sequence[LastAccepted]) -> bytes:
+    """Add the last accepted reply of each slot to a serialized FinalModel."""
+    response = pb.TrainResponse.FromString(announcement)
+    for accepted in last_accepted:
+        response.final_model.last_accepted.append(accepted.next_round)
+        response.final_model.state_checksums.append(accepted.checksum)
+    return response.SerializeToString()
 
 
 def decode_final_model(

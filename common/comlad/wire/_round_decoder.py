@@ -90,7 +90,7 @@ class RoundDecoder:
         self._subsets_per_task = welcome.coding.subsets(first_task, self._identity).shape[1]
         self._index_type = index_type(welcome.device_count)
         self._mask_scope = mask_scope(welcome.compressor)
-        self._has_state = welcome.device_state.on_devices
+        self._has_state = welcome.device_state.needs_last_accepted
         # For each type in which a model can be sent: the bytes that precede the model (its tag and
         # length), and that type.
         self._model_heads = [

@@ -28,6 +28,7 @@ from comlad.problems import (
     PROBLEMS,
     Arrays,
     Data,
+    External,
     FiniteSumObjective,
     Objective,
     Pretrained,
@@ -136,7 +137,8 @@ class Welcome:
     @property
     def device_state(self) -> StateLayout:
         """The layout of the state that each device keeps between rounds."""
-        return StateLayout(self.estimator, self.local.optimizer)
+        has_script = isinstance(self.problem, External)
+        return StateLayout(self.estimator, self.local.optimizer, has_script)
 
     def check_compatibility(self, attack: Attack | None) -> None:
         """Raise ConfigError if the settings conflict with each other, or with this attack."""

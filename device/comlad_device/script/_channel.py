@@ -11,6 +11,9 @@ exchange these messages, in order:
     device   final     the final model and buffers
     script   reply     metrics of the final model
 
+A script with state sends a "snapshot" after each update. The device may send "restore" before a
+round or the final model; see `_snapshots.py`.
+
 With error feedback, the model of a round is not the global one. The global model then follows as a
 third vector whenever the script is to evaluate it.
 

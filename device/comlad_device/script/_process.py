@@ -15,11 +15,13 @@ import numpy as np
 
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
+from comlad.estimators import StateVectors
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.problems import ExternalObjective
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script._facts import Readings, RunFacts
+from comlad_device.script._snapshots import SnapshotVersions
 
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
@@ -68,8 +70,9 @@ class ScriptProcess:
         self._facts: RunFacts | None = None
         self._seen_facts: Readings = {}  # the facts on which the latest result depends
         self._is_outdated = False
-        # The number of the latest round, and the digest of the model that it started from.
-        self._task: tuple[int, bytes] | None = None
+        # The number of the latest round, and the digests of the model and state that it began with.
+        self._task: tuple[int, bytes, bytes] | None = None
+        self.snapshots = SnapshotVersions()  # replaced in `welcome`
         self._result: ScriptResult | None = None  # None while the script is training
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
@@ -127,6 +130,15 @@ class ScriptProcess:
         self.initial = ready.vectors[0]
         self.has_local_tensors = ready.fields["has_local_tensors"]
         self._evaluates = ready.fields["evaluates"]
+        self.snapshots = SnapshotVersions(ready.fields["state_signature"])
+
+    def lacks_state(self, state: StateVectors) -> bool:
+        """Return True if the script keeps state, but a device's state does not contain it."""
+        return self.snapshots.is_missing_from(state)
+
+    def continue_from(self, state: StateVectors) -> None:
+        """Select the device's state with which the next round or the final model begins."""
+        self.snapshots.select(state)
 
     def update_facts(self, facts: RunFacts) -> None:
         """Use these facts from the next round on."""
@@ -145,10 +157,12 @@ class ScriptProcess:
         """Send a round to the script, unless the script already has it."""
         self._check_in_loop()
         self.initial = None
-        if self._task == (round, base):
+        task = (round, base, self.snapshots.wanted_version)
+        if self._task == task:
             return
-        self._task = (round, base)
+        self._task = task
         self._result = None
+        self._restore_state()
 
         is_global = global_model is None
         is_due = self._evaluates and round % self.evaluation_every == 0
@@ -165,6 +179,13 @@ class ScriptProcess:
         """
         if self._result is None:
             reply = self._receive()
+            state = self.snapshots.wanted
+            if reply is not None and reply.vectors and self.snapshots.signature:
+                snapshot = self._receive()
+                if snapshot is None or snapshot.event != "snapshot":
+                    reply = snapshot  # an update must not count without its state
+                else:
+                    state = self.snapshots.received(snapshot.vectors)
             if reply is None:
                 reply = Message("reply", {"metrics": {}})
             if reply.event == "outdated":
@@ -172,6 +193,7 @@ class ScriptProcess:
             self._seen_facts = reply.fields.get("seen_facts", {})
             samples = reply.fields.get("samples", 0)
             self._result = ScriptResult(reply.fields["metrics"], samples, *reply.vectors)
+            self._result = self._result._replace(state=state)
         return self._result
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
@@ -185,6 +207,7 @@ class ScriptProcess:
             self.result()  # the script may still be training
         self.has_final_model = not self.failure.done()
         self._result = None
+        self._restore_state()
         self._send_with_facts(
             "final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
         )
@@ -233,6 +256,11 @@ class ScriptProcess:
         if self.has_final_model:
             problem = "the server has restarted, and replaced the final model that the script has"
             raise OutdatedScriptError(f"{problem}; start the script again")
+
+    def _restore_state(self) -> None:
+        message = self.snapshots.begin_task()
+        if message is not None:
+            self._send(message.event, *message.vectors, **message.fields)
 
     def _still_waiting(self) -> None:
         """Called regularly while this process waits for the script; it may raise to give up."""

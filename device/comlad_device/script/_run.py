@@ -16,6 +16,8 @@ from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFact
 from comlad_device.script._guards import Guards
 from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
+from comlad_device.script._snapshots import SnapshotSender
+from comlad_device.script._state import ScriptState
 from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
@@ -27,6 +29,7 @@ def join(
     evaluate: Evaluate | None = None,
     keep_local: Iterable[str] = (),
     buffers: Iterable[str] | None = None,
+    state: Any = None,
     server: str | None = None,
     device: int | None = None,
     keys: str | os.PathLike[str] | None = None,
@@ -58,6 +61,11 @@ def join(
         buffers: For a dict, patterns such as "*/mean" for the arrays that are statistics rather
             than trained parameters. They replace the default, which is the usual names of
             normalization statistics. Integer arrays are always buffers.
+        state: Everything else that the script carries from round to round, such as {"optimizer":
+            optimizer, "steps": 0}. It may contain objects with `state_dict` and `load_state_dict`,
+            random generators, arrays, numbers, and dicts and lists of these. comlad saves it and
+            the `keep_local` tensors on this site. Each round starts from their values at the end
+            of the last round whose update the server has accepted, even after a restart.
         server: HOST:PORT (default: $COMLAD_SERVER).
         device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
         keys: The directory with this host's key and certificate (default: $COMLAD_KEYS).
@@ -65,7 +73,8 @@ def join(
         connect_timeout: The seconds for which the server may be unreachable (default: no limit).
 
     Raises:
-        ConfigError: The model does not match the server's, or a pattern matches no tensor.
+        ConfigError: The model does not match the server's, a pattern matches no tensor, or
+            `state` contains an unsupported value.
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """
@@ -78,7 +87,7 @@ def join(
         "insecure": insecure,
         "connect_timeout": connect_timeout,
     }
-    return Run(model, patterns, options, evaluate=evaluate, buffers=buffer_patterns)
+    return Run(model, patterns, options, evaluate=evaluate, buffers=buffer_patterns, state=state)
 
 
 def _as_list(patterns: Iterable[str]) -> list[str]:
@@ -106,6 +115,7 @@ class Run:
         *,
         evaluate: Evaluate | None = None,
         buffers: list[str] | None = None,
+        state: Any = None,
     ) -> None:
         self._model = model
         self._keep_local = keep_local
@@ -118,6 +128,7 @@ class Run:
         try:
             self._scores = Scores(model, keep_local, evaluate)
             tensors = ModelTensors(model, keep_local, buffers)
+            self._snapshots = SnapshotSender(self._site, ScriptState(model, keep_local, state))
             self._site.connect(self._cleanup)
             self._site.send("join", **options)
             welcome = self._site.receive().fields
@@ -164,6 +175,7 @@ class Run:
             weights,
             has_local_tensors=bool(tensors.local),
             evaluates=self._scores.has_function,
+            state_signature=self._snapshots.signature(),
         )
 
     def __iter__(self) -> Self:
@@ -176,7 +188,7 @@ class Run:
         if self._has_final_model:
             raise StopIteration
 
-        message = self._site.receive()
+        message = self._snapshots.next_task()
         self._facts.update(RunFacts(**message.fields["facts"]))
         weights, buffers, global_weights = message.vectors
         is_global = message.fields["is_global"]
@@ -224,6 +236,7 @@ class Run:
                 return
 
             if error is None:
+                self._snapshots.send_if_due()
                 reason = "left the loop before the run was over"
                 reason += " (to stop early, set evaluation.patience)"
             else:
@@ -266,8 +279,9 @@ class Round:
     def send(self, samples: int | None = None) -> None:
         """Send the change of the model since the round began, and the model's buffers.
 
-        This returns immediately; the upload continues in the background. An update that contains
-        NaN or infinity is dropped with a warning.
+        This returns immediately; the upload continues in the background. With `state` or
+        `keep_local`, it begins at the end of the loop body, once the state is saved. An update that
+        contains NaN or infinity is dropped with a warning.
 
         Args:
             samples: The size of the site's training set, which covers all of its ranks. It is
@@ -299,6 +313,7 @@ class Round:
         for warning in run._guards.warnings(tensors, self._start, change):
             self._warn(warning)
         self._reply(change, buffers, samples=count)
+        run._snapshots.is_due = True
 
     def skip(self, reason: str = "") -> None:
         """End the round without an update; the server does not wait for one. Logs the reason."""

@@ -1,0 +1,120 @@
+"""Pass snapshots of a script's state over the channel: the script's end, and the device's end.
+
+The device keeps each snapshot as part of its own state, next to the estimator's vectors. Snapshots
+are therefore saved and rolled back by the same rule: a device continues from its state after the
+last reply that the server has accepted.
+
+A script sends its snapshot when it asks for the next round, because the rest of the loop body may
+still change the state. The device holds the update back until then, so that the server never
+accepts an update whose snapshot could be lost.
+"""
+
+from collections.abc import Sequence
+from hashlib import sha256
+
+import numpy as np
+
+from comlad.estimators import StateVectors
+from comlad.tensors import Array
+from comlad_device.script._channel import Message
+from comlad_device.script._site import Site
+from comlad_device.script._state import ScriptState
+
+_INITIAL_VERSION = b""
+
+
+class SnapshotSender:
+    """The script's end. Each rank has its own snapshot.
+
+    Attributes:
+        is_due: True from the moment that the script sends an update until its snapshot follows.
+    """
+
+    def __init__(self, site: Site, state: ScriptState) -> None:
+        self._site = site
+        self._state = state
+        self.is_due = False
+
+    def signature(self) -> str:
+        """The signature of the state of all ranks; empty if the script has no state."""
+        signatures = self._site.exchange(self._state.signature)
+        if not any(signatures):
+            return ""
+        return sha256(repr(signatures).encode()).hexdigest()[:16]
+
+    def send_if_due(self) -> None:
+        """Send the snapshot that belongs to the latest update."""
+        if self.is_due and self._state.signature:
+            snapshots = self._site.gather(self._state.capture())
+            vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
+            self._site.send("snapshot", *vectors)
+        self.is_due = False
+
+    def next_task(self) -> Message:
+        """End the previous round, and return the device's next message once the state fits it."""
+        self._state.begin()
+        self.send_if_due()
+        message = self._site.receive()
+        if message.event != "restore":
+            return message
+
+        snapshot = None
+        if not message.fields["initial"]:
+            snapshot = self._site.scatter([vector.tobytes() for vector in message.vectors])
+        self._state.restore(snapshot)
+        return self._site.receive()
+
+
+class SnapshotVersions:
+    """The device's end, which knows the snapshot that the script holds, and the one that it needs.
+
+    In a device's state, the snapshot of rank r is the vector "script-SIGNATURE-r". The vector
+    "script-SIGNATURE-version" is a digest of all ranks' snapshots.
+
+    Args:
+        signature: See `SnapshotSender.signature`.
+
+    Attributes:
+        wanted: The vectors of the snapshot to continue from; empty for the initial state.
+    """
+
+    def __init__(self, signature: str = "") -> None:
+        self.signature = signature
+        self.wanted: StateVectors = {}
+        self._prefix = f"script-{signature}-"
+        self._version_name = f"{self._prefix}version"
+        self._held: bytes | None = _INITIAL_VERSION  # None if the script has changed it since
+
+    @property
+    def wanted_version(self) -> bytes:
+        return self.wanted[self._version_name].tobytes() if self.wanted else _INITIAL_VERSION
+
+    def is_missing_from(self, state: StateVectors) -> bool:
+        """Return True if the script has state, and a device's state has no snapshot that fits."""
+        return bool(self.signature) and self._version_name not in state
+
+    def select(self, state: StateVectors) -> None:
+        """Make the snapshot in a device's state the wanted one."""
+        self.wanted = {name: state[name] for name in state if name.startswith(self._prefix)}
+
+    def begin_task(self) -> Message | None:
+        """Return the message that must precede a round or the final model, if one is needed."""
+        wanted = self.wanted
+        is_current = self.wanted_version == self._held
+        self._held = None
+        if is_current or not self.signature:
+            return None
+
+        ranks = range(len(wanted) - 1)
+        snapshots = [wanted[f"{self._prefix}{rank}"] for rank in ranks]
+        return Message("restore", {"initial": not wanted}, snapshots)
+
+    def received(self, snapshots: Sequence[Array]) -> StateVectors:
+        """Note that the script now holds these snapshots, and return them as state vectors."""
+        digest = sha256()
+        vectors = {}
+        for rank, snapshot in enumerate(snapshots):
+            digest.update(snapshot.data)
+            vectors[f"{self._prefix}{rank}"] = snapshot
+        self._held = digest.digest()
+        return {**vectors, self._version_name: np.frombuffer(self._held, np.uint8)}
