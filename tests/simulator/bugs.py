@@ -85,6 +85,11 @@ def _slow_site_dropped() -> _Patch:
     return patch.object(RoundWait, "_has_no_limit", lambda *_: False)
 
 
+def _state_not_restored() -> _Patch:
+    """A script continues with whatever state it has, whichever round the server sends."""
+    return patch.object(ScriptProcess, "_restore_state", lambda _: None)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -96,4 +101,5 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unreported-delay": _unreported_delay,
     "endless-final-wait": _endless_final_wait,
     "slow-site-dropped": _slow_site_dropped,
+    "state-not-restored": _state_not_restored,
 }

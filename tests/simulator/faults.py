@@ -128,6 +128,17 @@ async def _queue_site(world: World) -> None:
     await asyncio.sleep(seconds)
 
 
+async def _replace_host(world: World) -> None:
+    """Kill a site, and start it again with an empty disk."""
+    device = world.rng.choice(world.devices)
+    seconds = world.draw_seconds()
+    world.log(f"move {device.name} to a new host within {seconds} s")
+    world.oracles.may_lose_state(device.site)
+    device.crash(seconds)
+    device.directory = device.directory.with_name(f"{device.name} from {now()}")
+    await asyncio.sleep(seconds)
+
+
 async def _crash_server(world: World) -> None:
     seconds = min(world.draw_seconds(), 5.0)  # a longer outage only adds attempts to connect
     loses_power = world.rng.random() < 0.15
@@ -165,6 +176,7 @@ _FAULTS = [
     _slow_computer,
     _crash_device,
     _queue_site,
+    _replace_host,
     _crash_server,
     _crash_server,
     _terminate_server,

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -29,6 +30,7 @@ from comlad.session import ClosedRound, OpenRound, Session
 from comlad_device.script import ScriptError
 from simulator.machine import is_alive, now
 from simulator.scenario import Scenario, Site
+from simulator.site_states import StateOracle
 from simulator.trace import Trace
 
 # The longest pause of a device between two attempts to connect, and the time to join.
@@ -58,11 +60,13 @@ class Oracles:
 
     Attributes:
         verdict: Completes with the first violation, or with None once the run is over.
+        states: Checks the states of the scripts.
     """
 
     def __init__(self, scenario: Scenario, devices: Devices, trace: Trace) -> None:
         self.scenario = scenario
         self.verdict: asyncio.Future[str | None] = asyncio.Future()
+        self.states = StateOracle(partial(self._violate, "site state"))
         self._devices = devices
         self._trace = trace
         self._attackers = scenario.attackers
@@ -98,6 +102,7 @@ class Oracles:
         self._calm_from = now() + _RECONNECT_S + self._honest_s if count else 0.0
 
     def may_lose_state(self, site: Site) -> None:
+        self.states.may_lose(site.devices)
         if "audit" in self.scenario.tables:
             self._may_be_suspended.update(site.devices)
 
@@ -133,6 +138,9 @@ class Oracles:
             self._violate("promise 1", f"honest device {event['device']} counts as faulty")
         elif is_ban:
             self._violate("promise 3", f"honest device {event['device']} is banned")
+        elif kind == "lost_state" and self.scenario.uses_scripts:
+            if event["device"] in self._honest:
+                self.states.reported_lost(event["device"])
         elif kind == "warning":
             self._warnings.append(event["reason"])
         elif kind in ("started", "delivering", "checkpoint"):
@@ -236,6 +244,9 @@ class Oracles:
         self._last_model = closed.state.model.tobytes()
         self._has_stepped[round.number] = not skipped
         self._counted[round.number] = round.replies
+        # An asynchronous round caches its updates even if it makes no step.
+        keeps_updates = not skipped or self._devices.max_staleness > 0
+        self.states.closed(round.number, round.replies if keeps_updates else {}, self._last_model)
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)

@@ -6,6 +6,7 @@ they were at that moment, whatever the cleanup code of the killed process writes
 
 import asyncio
 import shutil
+from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
@@ -38,6 +39,7 @@ from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Connection, Link, Listener
 from simulator.oracles import Oracles
 from simulator.scenario import Site
+from simulator.site_states import INITIAL_STATE, state_after
 from simulator.trace import Trace
 
 _ADDRESS = "127.0.0.1:5757"
@@ -212,14 +214,17 @@ class Device(Program):
     async def _run(self) -> bool:
         site = self.site
         scenario = self._oracles.scenario
+        has_state = site.keeps_state or scenario.tables["estimator"]["kind"] != "plain"
         client = _Client(
             server=_ADDRESS,
             devices=site.devices,
             attack=ATTACKS.read({"kind": "sign-flip"}) if site.poisons else None,
             connector=lambda *options: _Connector(*options, device=self),
-            state=self.directory if scenario.tables["estimator"]["kind"] != "plain" else None,
+            state=self.directory if has_state else None,
             final=FinalModelRequest() if site.wants_model else None,
-            script=_Script(site, scenario.dimension) if scenario.uses_scripts else None,
+            script=_Script(site, scenario.dimension, self._oracles)
+            if scenario.uses_scripts
+            else None,
         )
         client.device = self
         client.oracles = self._oracles
@@ -267,39 +272,65 @@ class _Client(Client):
 
         model = self.script.trained_from if isinstance(self.script, _Script) else assignment.model
         for device, payload in zip(group.devices, computed.payloads, strict=True):
-            if payload is not None:
-                self.oracles.device_computed(device, bytes(payload.value_bytes), model)
+            if payload is None:
+                continue
+            update = bytes(payload.value_bytes)
+            self.oracles.device_computed(device, update, model)
+            if isinstance(script := self.script, _Script) and self.device.site.keeps_state:
+                self.oracles.states.trained(device, update, script.state_before, script.state)
         return computed
 
 
 class _Script(ScriptProcess):
     """The device's real end of the channel, with a script that answers each message at once."""
 
-    def __init__(self, site: Site, dimension: int) -> None:
+    def __init__(self, site: Site, dimension: int, oracles: Oracles) -> None:
         self.failure = Future()
         self.has_final_model = False
         self.has_local_tensors = False
         self.initial = None
         self.trained_from = np.zeros(dimension)
+        self.state_before = INITIAL_STATE  # of the latest round
+        self.state = INITIAL_STATE
         self._welcome = None
         self._seen_facts = {}
         self._task = None
         self._result = None
         self._site = site
-        self._answer: Message | None = None
+        self._oracles = oracles
+        self._answers: deque[Message] = deque()
 
     def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
         site = self._site
         if event == "welcome":
-            self._answer = Message("ready", {"has_local_tensors": False}, [self.trained_from])
-        elif event == "round" and fields["number"] not in site.skips:
-            model, buffers = vectors
-            self.trained_from = model.copy()
-            optimum = np.cos(np.arange(len(model)) + site.devices[0] + fields["number"])
-            reply = {"metrics": {}, "samples": site.samples}
-            self._answer = Message("reply", reply, [(model - optimum) / 2, buffers])
-        else:
-            self._answer = Message("reply", {"metrics": {}})
+            signature = "digest" if site.keeps_state else ""
+            ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
+            self._answers.append(Message("ready", ready, [self.trained_from]))
+        elif event == "restore":
+            self.state = INITIAL_STATE if fields["initial"] else vectors[0].tobytes()
+        elif event == "round":
+            self._train(fields["number"], model=vectors[0], buffers=vectors[1])
+        elif event == "final":
+            if site.keeps_state and site.is_honest and is_alive():
+                self._oracles.states.evaluated(site.devices[0], self.state, vectors[0])
+            self._answers.append(Message("reply", {"metrics": {}}))
+
+    def _train(self, round: int, model: Any, buffers: Any) -> None:
+        site = self._site
+        self.trained_from = model.copy()
+        self.state_before = self.state
+        if site.keeps_state:
+            self.state = state_after(self.state, round, model)
+        if round in site.skips:
+            self._answers.append(Message("reply", {"metrics": {}}))
+            return
+
+        drift = int.from_bytes(self.state[:4]) / 2**32
+        optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
+        reply = {"metrics": {}, "samples": site.samples}
+        self._answers.append(Message("reply", reply, [(model - optimum) / 2, buffers]))
+        if site.keeps_state:
+            self._answers.append(Message("snapshot", {}, [np.frombuffer(self.state, np.uint8)]))
 
     def _receive(self) -> Message | None:
-        return self._answer
+        return self._answers.popleft()

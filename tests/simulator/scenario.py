@@ -23,6 +23,7 @@ class Site:
         poisons: The attacker also flips the sign of its updates.
         samples: The count that its script claims.
         skips: The rounds in which its script calls `round.skip()`.
+        keeps_state: Its script passes `state=`.
     """
 
     devices: tuple[int, ...]
@@ -34,6 +35,7 @@ class Site:
     poisons: bool = False
     samples: int = 0
     skips: tuple[int, ...] = ()
+    keeps_state: bool = False
 
     @property
     def is_honest(self) -> bool:
@@ -220,4 +222,5 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         poisons=is_attacker and rng.random() < 0.4,
         samples=samples,
         skips=skips,
+        keeps_state=tables["problem"]["kind"] == "external" and rng.random() < 0.8,
     )
