@@ -45,6 +45,12 @@ def has_fault(kind: str, device: int, round: object) -> bool:
     return True
 
 
+def wait_if_asked(device: int, round: object) -> None:
+    if has_fault("wait", device, round):
+        while not Path("continue").exists():
+            time.sleep(0.01)
+
+
 def main() -> None:
     model = new_model()
     schedule = Schedule()
@@ -59,9 +65,7 @@ def main() -> None:
             state["momentum"] = 0.9 * state.get("momentum", 0.0) + errors
             model["body"] -= schedule.rate * state["momentum"]
             model["head"] -= schedule.rate * errors.mean()
-            if has_fault("wait", run.device, round.number):
-                while not Path("continue").exists():
-                    time.sleep(0.01)
+            wait_if_asked(run.device, round.number)
 
             if has_fault("skip", run.device, round.number):
                 round.skip()
@@ -72,6 +76,7 @@ def main() -> None:
             schedule.step()
             state["rounds"].append(round.number)
 
+        wait_if_asked(run.device, "final")
         if has_fault("kill", run.device, "final"):
             os.kill(os.getpid(), signal.SIGKILL)
     np.savez(f"final-{run.device}.npz", rounds=state["rounds"], **model)

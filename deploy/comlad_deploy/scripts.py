@@ -5,18 +5,19 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import cast
 
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
+from comlad.estimators import Vector
 from comlad.experiment import Experiment, PreparedRun
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
-from comlad_device.script import RunFacts, ScriptError, ScriptProcess
+from comlad_device.script import RunFacts, ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_server.run_file import RunInfo, ScriptPeriod
 from comlad_server.side_process import process_environment
 
@@ -194,6 +195,12 @@ class _Script(ScriptProcess):
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
             logger.warning("still waiting for device %d to call comlad.join", self._device)
+
+    def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        try:
+            return super().finish(model, buffers)
+        except UnconfirmedModelError:  # `wait` reports the failure once the results are written
+            return {}
 
     def result(self) -> ScriptResult:
         result = super().result()

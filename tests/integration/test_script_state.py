@@ -126,7 +126,7 @@ def test_kills_on_both_sides_and_an_extension_change_nothing(
         with serving(tables, tmp_path, *options, listen=address):
             supervise(running, until_file="wait-0-3")
         Path("continue").touch()
-        with serving(tables, tmp_path, *options, "--stay=60", listen=address):
+        with serving(tables, tmp_path, *options, listen=address):
             supervise(running)
     assert [model["rounds"] for model in take_final_models()] == [list(range(6))] * 2
 
@@ -170,10 +170,12 @@ def test_reports_a_state_whose_structure_has_changed_as_lost(engine: str) -> Non
 def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path: Path) -> None:
     with (
         serving(experiment(rounds=2, quorum=2), tmp_path) as server,
-        sites(server.address, "kill:0:final") as running,
+        sites(server.address, "kill:0:final", "wait:1:final") as running,
     ):
         running[0].process.wait(PATIENCE_S)
         shutil.rmtree("state")
+        supervise(running, until_file="final-0.npz")
+        Path("continue").touch()
         supervise(running)
         summary = server.finish()
 

@@ -16,6 +16,7 @@ from comlad_device.script._process import (
     RunReplacedError,
     ScriptError,
     ScriptProcess,
+    UnconfirmedModelError,
 )
 from comlad_device.script._run import Round, Run, join
 
@@ -28,6 +29,7 @@ __all__ = [
     "ScriptError",
     "ScriptLauncher",
     "ScriptProcess",
+    "UnconfirmedModelError",
     "join",
     "save_initial",
 ]

@@ -40,6 +40,10 @@ class RunReplacedError(ScriptError):
     """The server's run is no longer the one that the script has joined."""
 
 
+class UnconfirmedModelError(ScriptError):
+    """A script that has died with the final model, which the server must therefore offer again."""
+
+
 class ScriptProcess:
     """Runs a training script that calls `comlad.join`; implements the `Script` protocol.
 
@@ -74,6 +78,7 @@ class ScriptProcess:
         self._task: tuple[int, bytes, bytes] | None = None
         self.snapshots = SnapshotVersions()  # replaced in `welcome`
         self._result: ScriptResult | None = None  # None while the script is training
+        self._has_replied = False  # false if the script left before it completed `_result`
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
         self.has_local_tensors = False  # known after `welcome`
@@ -178,14 +183,8 @@ class ScriptProcess:
             OutdatedScriptError: The script has trained with an outdated fact about its run.
         """
         if self._result is None:
-            reply = self._receive()
-            state = self.snapshots.wanted
-            if reply is not None and reply.vectors and self.snapshots.signature:
-                snapshot = self._receive()
-                if snapshot is None or snapshot.event != "snapshot":
-                    reply = snapshot  # an update must not count without its state
-                else:
-                    state = self.snapshots.received(snapshot.vectors)
+            reply, state = self._receive_with_state()
+            self._has_replied = reply is not None
             if reply is None:
                 reply = Message("reply", {"metrics": {}})
             if reply.event == "outdated":
@@ -200,6 +199,7 @@ class ScriptProcess:
         """Send the final model to the script, and return the script's metrics for it.
 
         Raises:
+            UnconfirmedModelError: The script has died since it received the model.
             ScriptError: The script has already left its loop with an earlier final model.
         """
         self._check_in_loop()
@@ -211,7 +211,11 @@ class ScriptProcess:
         self._send_with_facts(
             "final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
         )
-        return self.result().metrics
+        metrics = self.result().metrics
+        if self.has_final_model and not self._has_replied:
+            problem = "the script exited while it was using the final model"
+            raise UnconfirmedModelError(f"{problem}; start it again to receive the model")
+        return metrics
 
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
@@ -287,6 +291,17 @@ class ScriptProcess:
                     self._inbox.put(None)  # so that later calls also return None
                 return message
             self._still_waiting()
+
+    def _receive_with_state(self) -> tuple[Message | None, StateVectors]:
+        """The script's reply, and its state after it. An update never counts without its state."""
+        reply = self._receive()
+        if reply is None or not reply.vectors or not self.snapshots.signature:
+            return reply, self.snapshots.wanted
+
+        following = self._receive()
+        if following is None or following.event != "snapshot":
+            return following, self.snapshots.wanted
+        return reply, self.snapshots.received(following.vectors)
 
     def _expect(self) -> Message:
         """The script's next message; raises ScriptError if it has left."""

@@ -122,6 +122,7 @@ class Run:
         self._buffer_patterns = buffers
         self._round: Round | None = None
         self._has_final_model = False
+        self._is_in_with_block = False
 
         self._site = find_site(options)
         self._cleanup = ExitStack()
@@ -199,6 +200,8 @@ class Run:
         tensors = self._load(weights, buffers)
         self._scores.loaded(is_global=is_global)
         if self._has_final_model:
+            if not self._is_in_with_block:  # nothing else would confirm the model
+                self._close(None)
             raise StopIteration
 
         # Read the weights back, because a half-precision model has rounded them. The update is
@@ -224,6 +227,7 @@ class Run:
         self._scores.report(metrics)
 
     def __enter__(self) -> Self:
+        self._is_in_with_block = True
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
