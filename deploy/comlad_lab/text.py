@@ -1,6 +1,8 @@
 """Format run summaries as text."""
 
-from collections.abc import Iterable, Iterator, Mapping
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +140,7 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
     restarts = [Restart.from_event(entry) for entry in summary.get("resumed", ())]
     yield "resumed", [f"repeated {each.repeated_rounds()}" for each in restarts if each.again]
+    yield "script", _describe_script_history(summary.get("script_history", ()))
     if interval_s := summary.get("checkpoint_interval_s"):
         yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
     if lost := summary.get("lost_states"):
@@ -148,6 +151,20 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "stopped", [summary["stopped"]]
     for warning in summary.get("warnings", ()):
         yield "warning", [warning]
+
+
+def _describe_script_history(history: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield one line for each [script] setting that has changed in a resume."""
+    for earlier, period in pairwise(history):
+        for key in sorted({*earlier["config"], *period["config"]}):
+            old = _format_setting(earlier["config"], key)
+            new = _format_setting(period["config"], key)
+            if old != new:
+                yield printable(f"{key}: {old} -> {new} from round {period['from_round']}")
+
+
+def _format_setting(config: Mapping[str, Any], key: str) -> str:
+    return json.dumps(config[key]) if key in config else "unset"
 
 
 def _describe_mismatched_builds(builds: Mapping[str, str]) -> Iterator[str]:

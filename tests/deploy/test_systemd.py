@@ -94,6 +94,11 @@ def test_a_failed_attack_is_not_restarted() -> None:
     assert str(ATTACK_FAILED) in statuses.split()
 
 
+@pytest.mark.parametrize("program", ["comlad-device", "comlad-byzantine"])
+def test_devices_wait_for_the_next_run(program: str) -> None:
+    assert " --keep-running " in settings(SYSTEMD / f"{program}@.service")["ExecStart"][0]
+
+
 def test_a_restarted_server_resumes() -> None:
     assert " --resume" in settings(SYSTEMD / "comlad-server.service")["ExecStart"][0]
 

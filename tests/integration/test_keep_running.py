@@ -19,6 +19,7 @@ from loopback import loopback_server
 import comlad
 from comlad.runs import RunReader
 from comlad_lab.replay import replay_run
+from comlad_lab.text import describe_summary
 
 pytestmark = pytest.mark.integration
 
@@ -132,6 +133,7 @@ class TestChangedSettings:
         reader.rows()
 
         assert resumed.model.item() == 2 * 1 + 10
+        assert "script    step: 1 -> 10 from round 2" in describe_summary(resumed.summary)
         assert started_scripts() == [f"{first.summary['run_id']} first"] * 2
         if mode == "loop":
             assert replay_run(reader, None).equal

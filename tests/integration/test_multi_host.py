@@ -39,9 +39,12 @@ def test_the_steps_give_a_result(hosts: Path) -> None:
         watching = running[1].stdout
         assert watching is not None
         assert watching.readline()  # it must be connected before the run ends
-        running += [stack.enter_context(follow(hosts, *step, port)) for step in (host_a, host_b)]
+        devices = [stack.enter_context(follow(hosts, *step, port)) for step in (host_a, host_b)]
         for process in running:
             complete(process)
+        for process in devices:
+            assert process.stderr is not None
+            assert any("waiting for the next run" in line for line in process.stderr)
     with follow(hosts, *result, port) as process:
         output = complete(process)
     with follow(hosts, *revoke, port) as process:

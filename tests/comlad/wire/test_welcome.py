@@ -433,3 +433,12 @@ def test_rejects_the_secrets_of_a_different_experiment(assignment: str) -> None:
 
     with raises("mismatch", assignment.partition("=")[0]):
         welcome.group(prepared.data.train, secrets=secrets)
+
+
+@pytest.mark.parametrize("run_id", ["", "../" * 10 + "ab", "A" * 32, "a" * 33, "a" * 32 + "\n"])
+def test_refuses_a_run_id_that_is_unsafe_as_a_file_name(run_id: str) -> None:
+    welcome = message(small(), (0,))
+    welcome.run_id = run_id
+
+    with raises("invalid-value", "Welcome.run_id", MessageError):
+        decode_welcome(welcome)

@@ -1,0 +1,83 @@
+"""A run keeps its id when it is resumed, and records what its scripts received."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import comlad
+from comlad.experiment import Experiment, read_experiment
+from comlad.method import ScriptSettings
+from comlad_server.cli import _without_unused_command
+from comlad_server.result_files import Results
+from comlad_server.run_file import RUN_FILE, RunInfo
+
+SCRIPTS = read_experiment(
+    {
+        "rounds": 4,
+        "preset": "fedavg",
+        "devices": {"count": 2, "command": ["python", "train.py", "--lr=0.1"]},
+        "problem": {"kind": "external"},
+    }
+)
+
+
+def with_settings(**settings: Any) -> Experiment:
+    return replace(SCRIPTS, script=ScriptSettings.from_table(settings))
+
+
+def id_after_start(out: Path, experiment: Experiment, **options: Any) -> str:
+    with Results(out, experiment, **options) as results:
+        return results.run.id
+
+
+def test_a_run_without_a_checkpoint_keeps_its_id_only_if_it_is_resumed(tmp_path: Path) -> None:
+    first = id_after_start(tmp_path, SCRIPTS, resume=True)
+
+    resumed = id_after_start(tmp_path, replace(with_settings(lr=1), rounds=9), resume=True)
+    others = [
+        id_after_start(tmp_path, SCRIPTS, resume=True, overwrite=True),
+        id_after_start(tmp_path, SCRIPTS),
+        id_after_start(tmp_path, replace(SCRIPTS, seed=1), resume=True),
+    ]
+
+    assert resumed == first
+    assert len({first, *others}) == 4
+
+
+def test_the_checkpoint_keeps_the_id_which_does_not_affect_the_results(tmp_path: Path) -> None:
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 2},
+        "problem": {"kind": "linear-regression"},
+        "step": {"learning_rate": 1e-6},
+    }
+    first = comlad.run(tables, out=tmp_path, progress=False).summary
+    (tmp_path / RUN_FILE).unlink()
+
+    resumed = comlad.run(tables, {"rounds": 3}, out=tmp_path, resume=True, progress=False).summary
+    again = comlad.run(tables, out=tmp_path, overwrite=True, progress=False).summary
+
+    assert resumed["run_id"] == first["run_id"] != again["run_id"]
+    assert again["model_sha256"] == first["model_sha256"]
+    assert again["bytes"] == first["bytes"]
+
+
+def test_the_history_omits_unchanged_settings_and_repeated_rounds() -> None:
+    run = RunInfo.new()
+
+    for from_round, lr in [(0, 1), (1, 1), (2, 5), (3, 6), (2, 1.0)]:
+        run = run.continued(with_settings(lr=lr), from_round)
+
+    assert [(period.from_round, period.config) for period in run.script_history] == [
+        (0, {"lr": 1}),
+        (2, {"lr": 1.0}),
+    ]
+    assert RunInfo.from_table(run.to_table()) == run
+
+
+def test_the_server_records_a_command_only_if_it_is_run(monkeypatch: Any, caplog: Any) -> None:
+    assert _without_unused_command(SCRIPTS).devices.command is None
+    assert "use [script]" in caplog.text
+
+    monkeypatch.setenv("COMLAD_STARTS_SCRIPTS", "1")
+    assert _without_unused_command(SCRIPTS) == SCRIPTS
