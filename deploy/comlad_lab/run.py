@@ -339,6 +339,13 @@ def _publish_round(
     for finding in write_audits(results.directory, simulation.session.hooks):
         logger.warning("%s", finding.sentence)
     results.add_round(record)
+    if simulation.session.method.state.has_script:
+        for device in sorted(record.participation.recovered):
+            logger.warning(
+                "device %d has lost its state, so its script continues from a fresh state; "
+                "resume with the same --engine, state= and keep_local",
+                device,
+            )
 
     rollback = record.participation.rollback
     if rollback is not None:
@@ -376,7 +383,7 @@ def _warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
     lost = []
     if state.has_optimizer:
         lost.append("[local] optimizer")
-    elif not state.is_recoverable:
+    elif not (state.is_recoverable or state.has_script):  # a script's loss is reported later
         lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
     if experiment.devices.byzantine_count and attackers_have_state(experiment):
         lost.append("[attack]")

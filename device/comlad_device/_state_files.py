@@ -67,7 +67,9 @@ def open_state_files(
     Raises:
         ConfigError: The directory is in use, or an explicitly chosen directory is not writable.
     """
-    if option is None:
+    layout = run.device_state
+    is_stateless_script = layout.has_script and not (signature or layout.on_devices)
+    if option is None or is_stateless_script:
         return None
     owner = f"{run.run_id} {run.devices} {signature}"
     if option != "auto":
@@ -78,9 +80,7 @@ def open_state_files(
             raise ConfigError(message, key="--state", code="unwritable") from error
 
     is_audited = run.audited and needs_commitments(run.device_state)
-    layout = run.device_state
-    has_script_state = layout.has_script and (bool(signature) or layout.on_devices)
-    if not (layout.has_optimizer or is_audited or has_script_state):
+    if not (layout.has_optimizer or is_audited or layout.has_script):
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"

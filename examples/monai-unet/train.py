@@ -50,7 +50,10 @@ def main():
     add_channel = EnsureChannelFirstd(KEYS, channel_dim="no_channel")
     augment = Compose([add_channel, RandFlipd(KEYS, prob=0.5), RandRotate90d(KEYS, prob=0.5)])
 
-    with comlad.join(model, evaluate=lambda model: evaluate(model, test_loader)) as run:  # comlad
+    def score(model):
+        return evaluate(model, test_loader)
+
+    with comlad.join(model, evaluate=score, state={"optimizer": optimizer}) as run:  # comlad
         scans = make_scans(64, seed=run.device)  # comlad
         loader = DataLoader(Dataset(scans[:48], augment), batch_size=4, shuffle=True)
         test_loader = DataLoader(Dataset(scans[48:], add_channel), batch_size=16)

@@ -90,7 +90,10 @@ def main():
     train_set = FashionMNIST("train", samples, augment=True)
     test_loader = DataLoader(FashionMNIST("t10k", samples // 10), batch_size=250)
 
-    with comlad.join(model, evaluate=lambda model: evaluate(model, test_loader)) as run:  # comlad
+    def score(model):
+        return evaluate(model, test_loader)
+
+    with comlad.join(model, evaluate=score, state={"optimizer": optimizer}) as run:  # comlad
         train_set = Subset(train_set, range(run.device, len(train_set), run.device_count))  # comlad
         loader = DataLoader(train_set, batch_size=32, shuffle=True, num_workers=2)
         for round in run:  # comlad

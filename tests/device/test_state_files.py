@@ -2,6 +2,7 @@
 
 import errno
 import os
+import time
 import zlib
 from collections.abc import Collection, Iterable
 from contextlib import closing
@@ -108,3 +109,47 @@ def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any)
 def test_refuses_a_second_process(tmp_path: Path) -> None:
     with closing(StateFiles(tmp_path, "a run")), raises("unavailable"):
         replies(tmp_path, [0])
+
+
+def test_uses_no_state_with_a_changed_value(tmp_path: Path) -> None:
+    _, last = replies(tmp_path, range(2))
+    path = next(tmp_path.glob("*/*.npy"))
+    data = path.read_bytes()
+    path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+    assert replies(tmp_path, [2], last=last) == [None]
+
+
+def finish(parent: Path, run: str) -> Path:
+    with closing(StateFiles(parent, run)) as files:
+        files.mark_finished(files.load())
+    return files.directory
+
+
+def test_a_large_finished_run_keeps_only_its_last_states(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_state_files, "_LARGE_RUN_BYTES", 0)
+    last = replies(tmp_path, range(9))[-1]
+
+    finish(tmp_path, "a run")
+
+    assert len([*tmp_path.glob("*/*.npy")]) == 2 * 2
+    assert replies(tmp_path, [9], last=last) != [None]
+
+
+def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    ages_in_days = {"newest": 1, "older": 2, "extended": 3, "paused": 4, "abandoned": 40}
+    directories = {run: finish(tmp_path, run) for run in ages_in_days}
+    for run in ("extended", "paused", "abandoned"):
+        replies(tmp_path, [0], run)
+    finish(tmp_path, "extended")
+    for run, days in ages_in_days.items():
+        os.utime(directories[run], (0, time.time() - days * 24 * 3600))
+    monkeypatch.setattr(_state_files, "_EARLIER_RUNS_BYTES", _state_files._MIN_RUN_BYTES)
+
+    with closing(StateFiles(tmp_path, "extended")):
+        replies(tmp_path, [0], "a new run")
+
+    kept = [run for run, directory in directories.items() if directory.exists()]
+    assert kept == ["newest", "extended", "paused"]

@@ -1,0 +1,58 @@
+"""The examples of SCAFFOLD and federated statistics, compared with their exact results."""
+
+import runpy
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cluster import run_comlad, summary_in
+from example_copies import EXAMPLES
+from safetensors.numpy import load_file
+
+pytestmark = pytest.mark.integration
+
+
+def enter_example(name: str, directory: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Copy an example, write its initial model, and return the definitions of its script."""
+    shutil.copytree(EXAMPLES / name, directory, dirs_exist_ok=True)
+    monkeypatch.chdir(directory)
+    script = runpy.run_path("train.py")
+    script["comlad"].save_initial(script["build_model"](), "initial.safetensors")
+    return script
+
+
+def run(*options: str) -> dict[str, Any]:
+    done = run_comlad("run", "experiment.toml", "--out=out", "--engine=inprocess", *options)
+    assert done.returncode == 0, done.stderr
+    assert [line for line in done.stderr.splitlines() if "warning" in line.lower()] == []
+    return load_file("out/model.safetensors")
+
+
+def test_scaffold_reaches_the_optimum_despite_absent_sites_and_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = enter_example("scaffold", tmp_path, monkeypatch)
+    features, labels = zip(*map(script["load_data"], range(script["SITES"])), strict=True)
+    optimum = np.linalg.lstsq(np.vstack(features), np.hstack(labels), rcond=None)[0]
+
+    run("--set=devices.per_round=3", "--set=rounds=10")
+    model = run("--set=devices.per_round=3", "--set=rounds=150", "--resume")
+
+    assert summary_in(Path("out"))["resumed"]
+    np.testing.assert_allclose(model["weights"], optimum, atol=1e-9)
+
+
+def test_statistics_equal_those_of_the_pooled_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = enter_example("statistics", tmp_path, monkeypatch)
+    pooled = np.vstack([script["load_data"](site) for site in range(3)])
+    counts, _ = np.histogram(pooled[:, 0], script["AGE_BINS"])
+
+    statistics = run()
+
+    np.testing.assert_allclose(statistics["mean"], pooled.mean(axis=0))
+    np.testing.assert_allclose(statistics["variance"], pooled.var(axis=0))
+    np.testing.assert_allclose(statistics["age_histogram"], counts / len(pooled), atol=1e-15)
