@@ -67,7 +67,7 @@ class ScriptFailures:
         is_new = device not in self.devices
         self.devices.add(device)
 
-        remaining = devices.count - len(self.devices)
+        remaining = devices.member_count - len(self.devices)
         tolerated = devices.tolerated
         # With missing = "fault", each absent device uses up one of the tolerated Byzantine devices.
         if devices.missing == "fault":
@@ -113,24 +113,24 @@ def running_scripts(
     run = run or RunInfo.new().continued(experiment, from_round=0)
     facts = _facts_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)
-    scripts: list[_Script] = []
+    scripts: dict[int, _Script] = {}
     with ExitStack() as stack:
         watchdog_variables = stack.enter_context(watchdog())
-        for device in range(experiment.devices.count):
+        for device in experiment.devices.members:
             script = _Script(prepared, device, failures, check_signals, watchdog_variables)
-            scripts.append(script)
+            scripts[device] = script
             stack.callback(script.stop, "the run has stopped")
 
-        for device, script in enumerate(scripts):
+        for device, script in scripts.items():
             with _naming_device(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
                 script.welcome(stage, device, key, facts)
-        stage.scripts.update(enumerate(scripts))
+        stage.scripts.update(scripts)
 
         yield
 
-        for device, script in enumerate(scripts):
+        for device, script in scripts.items():
             with _naming_device(device):
                 if script.has_final_model:  # the exit stack stops the other scripts
                     script.wait()

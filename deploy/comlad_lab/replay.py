@@ -80,11 +80,12 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         run: A reader that has already read all rounds, so that its totals are complete.
         data: The devices' local data, such as "hospital-{device}.csv", if the run used any.
     """
-    with error_context(f"{run.directory / 'experiment.toml'}:"):
-        prepared = prepare(read_experiment(run.experiment, run.directory.absolute()))
     totals = run.totals
     file = run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
+    with error_context(f"{run.directory / 'experiment.toml'}:"):
+        experiment = read_experiment(run.experiment, run.directory.absolute())
+        prepared = prepare(with_former_members(experiment, participation))
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
 
@@ -159,6 +160,16 @@ def attackers_have_state(experiment: Experiment) -> bool:
     is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
     simulates = is_omniscient and experiment.device_state.on_devices
     return isinstance(experiment.attack, StatefulAttack) or bool(simulates)
+
+
+def with_former_members(
+    experiment: Experiment, participation: Sequence[Participation]
+) -> Experiment:
+    """Bring back the devices that retired during a recorded run, which its replay has to run."""
+    first = participation[0].membership if participation else None
+    if first is None:
+        return experiment
+    return replace(experiment, devices=replace(experiment.devices, retired=first.retired))
 
 
 def with_recorded_data(

@@ -266,6 +266,8 @@ def run_inprocess(
             snapshot=None if resumed is None else resumed.snapshot,
         )
         session = simulation.session
+        for notice in session.membership_notices():
+            logger.warning("%s", notice)
         earlier_seconds = 0.0 if resumed is None else resumed.totals["seconds"]
         started = time.perf_counter() - earlier_seconds
 

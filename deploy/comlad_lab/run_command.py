@@ -13,7 +13,7 @@ from comlad.experiment import prepare, read_experiment_file
 from comlad.problems import NeuralNetwork
 from comlad.runs import check_skipped_rounds
 from comlad_lab.progress import progress
-from comlad_lab.replay import describe_decoding, participation_in, undecoded_in
+from comlad_lab.replay import describe_decoding, participation_in, undecoded_in, with_former_members
 from comlad_lab.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
@@ -52,8 +52,6 @@ def run_file(
         check_installed(track, "--track")
 
     experiment = read_experiment_file(path, assignments)
-    with error_context(f"{path}:"):
-        prepared = prepare(experiment)
     name = experiment.name
     rounds = experiment.rounds
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
@@ -64,7 +62,10 @@ def run_file(
         settings = replace(settings, participation=recorded)
         # Read the recorded rounds now, because the run may overwrite their file.
         undecoded = undecoded_in(replay, rounds)
+        experiment = with_former_members(experiment, recorded)
 
+    with error_context(f"{path}:"):
+        prepared = prepare(experiment)
     prepared = ready_to_run(prepared, out, settings)
     if not as_json:
         for line in prepared.describe():

@@ -8,7 +8,13 @@ from typing import Any
 
 from comlad.config import format_ids
 from comlad.privacy import describe_guarantee
-from comlad.runs import describe_audits, describe_metrics, printable, readable_bytes
+from comlad.runs import (
+    describe_audits,
+    describe_membership_change,
+    describe_metrics,
+    printable,
+    readable_bytes,
+)
 from comlad_server.restarts import Restart
 
 _MAX_RECALLS = 10
@@ -18,7 +24,8 @@ _MAX_STRAGGLERS = 4
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
     """The number of devices that take part in each round of a run."""
     devices = summary["experiment"]["devices"]
-    return int(devices.get("per_round") or devices["count"])
+    member_count = devices["count"] - len(devices.get("retired", ()))
+    return int(devices.get("per_round") or member_count)
 
 
 def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) -> str:
@@ -121,6 +128,8 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
     """Yield the label and the lines of each optional entry about the course of the run."""
     for warning in summary.get("weights", {}).get("warnings", ()):
         yield "weights", [warning]
+    for change in summary.get("membership_changes", ()):
+        yield "members", [describe_membership_change(change)]
     if skipped := summary.get("skipped"):
         text = f"{skipped['rounds']} rounds without a step; last reason: {skipped['last']}"
         yield "skipped", [text]

@@ -104,7 +104,7 @@ async def serve(
     max_connections = connection_limit(prepared)
     server, address = listen(prepared, options, credentials, max_connections)
     tracker = StatusTracker(experiment, resumed)
-    log = EventLog(experiment.devices.count)
+    log = EventLog(experiment.devices.member_count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
     _, port = split_address(address)
     slots = ConnectionSlots(
@@ -182,14 +182,14 @@ def _connections_for_finished_run(
     prepared: PreparedRun, out: Path, rounds: int, observe: Observer
 ) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
-    count = prepared.experiment.devices.count
-    connections = Connections(Session(prepared).coordinator, ServerTotals(count), observe)
+    devices = prepared.experiment.devices
+    connections = Connections(Session(prepared).coordinator, ServerTotals(devices.count), observe)
     for finding in read_findings(out):
         if finding.is_ban:
             connections.coordinator.handle(
                 events.Banned(finding.device, finding.description, finding.round)
             )
-    connections.unnotified.expect(range(count), encode_finished(rounds))
+    connections.unnotified.expect(devices.members, encode_finished(rounds))
     connections.run_is_over = True
     connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final
 

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 import grpc
 import grpc.aio
 
-from comlad.config import PeerIdentity
+from comlad.config import PeerIdentity, format_ids
 from comlad.datasets import columns_without_scales, states_samples_at_join
 from comlad.errors import MessageError, Status
 from comlad.experiment import PreparedRun
@@ -264,7 +264,9 @@ class TrainingService:
             raise MessageError("the stream ended before sending Join", key="join", code="missing")
 
         request = parse_request(data, MAX_JOIN_BYTES)
-        devices = parse_join(request, self._prepared.experiment.devices.count, identity)
+        settings = self._prepared.experiment.devices
+        devices = parse_join(request, settings.count, identity)
+        _check_not_retired(devices, settings.retired)
         return devices, request.join
 
     def _describe_dataset(
@@ -321,3 +323,16 @@ class TrainingService:
         connections.set_counts(devices, claims)
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)
+
+
+def _check_not_retired(devices: Sequence[int], retired: Sequence[int]) -> None:
+    """Raise MessageError if a joining process has a retired device."""
+    refused = set(retired).intersection(devices)
+    if not refused:
+        return
+    others = set(devices) - refused
+    fix = "stop this process, or ask the server's operator for a new id"
+    if others:
+        fix = f"restart this process with --device {format_ids(others)}"
+    reason = f"device {min(refused)} has been retired from this federation; {fix}"
+    raise MessageError(reason, Status.PERMISSION_DENIED, key="device_ids", code="unexpected")

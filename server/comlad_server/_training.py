@@ -107,6 +107,7 @@ class TrainingRun:
         restart = self._results.restart
         if restart is not None:
             connections.observe(restart.event())
+        connections.warn(self._session.membership_notices())
         unfinished_traffic = connections.totals.unfinished.bytes_to_json()
         if unfinished_traffic:
             connections.emit("unfinished", traffic=unfinished_traffic)

@@ -83,7 +83,7 @@ class Waiter:
         """Raise RoundError if the limit on open files keeps too many devices from joining."""
         devices = self._coordinator.devices
         ready = self._connections.ready
-        has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.count)
+        has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.member_count)
         if has_quorum or len(ready) < max_connections:
             return
         if len({stream.peer for stream in ready}) >= max_connections:

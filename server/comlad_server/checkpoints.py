@@ -18,6 +18,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
     PreparedRun,
+    check_membership_change,
     fixed_settings,
     python_files,
     with_earlier_scales,
@@ -320,12 +321,14 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     header, arrays = read_checkpoint(path)
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    _check_settings(header["experiment"], settings)
+    snapshot = Snapshot(header["round"], arrays, header["summary"])
+    earlier = header["experiment"]
+    devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
+    _check_settings({**earlier, "devices": devices}, settings)
     for file, digest in _file_digests(experiment).items():
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
 
-    snapshot = Snapshot(header["round"], arrays, header["summary"])
     max_rounds = experiment.rounds + added_rounds(experiment, snapshot.totals())
     if experiment.rounds == 0:
         problem = "belongs to a training run; to evaluate its model, use --start-from, not --resume"
@@ -385,8 +388,7 @@ def _changed_setting_hint(key: str, old: Any) -> str:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
     return (
         "a resumed run may change only name, rounds, [script], [evaluation], [network], "
-        "deadline_s, "
-        "final_wait_s, min_bytes_per_s, max_staleness, grace, wait_budget, too_few, repeats, "
-        "max_skipped, samples, cap and (unless rounds can be skipped) quorum and always_await; "
-        "restore the old value, or choose a different --out"
+        "count, retired, deadline_s, final_wait_s, min_bytes_per_s, max_staleness, grace, "
+        "wait_budget, too_few, repeats, max_skipped, samples, cap and (unless rounds can be "
+        "skipped) quorum and always_await; restore the old value, or choose a different --out"
     )

@@ -164,10 +164,11 @@ class Aggregation:
         """Raise ConfigError if n vectors are too few to tolerate f Byzantine ones."""
         require_enough(self.shortfall(n, f))
 
-    def check_run(self, devices: int, f: int) -> None:
+    def check_run(self, devices: int, f: int, id_count: int | None = None) -> None:
         """Raise ConfigError unless the aggregation works for a run with f Byzantine devices.
 
-        This includes the rounds in which the replies of Byzantine devices are rejected.
+        This includes the rounds in which the replies of Byzantine devices are rejected. The
+        devices have IDs below `id_count` (default: `devices`).
         """
         for rejected in range(f + 1):
             reason = self.shortfall(devices - rejected, f - rejected)
@@ -179,7 +180,8 @@ class Aggregation:
 
         if isinstance(self.rule, UsesTrustedDevice):
             trusted = self.rule.trusted
-            require(trusted < devices, "trusted", trusted, f"must be a device ID below {devices}")
+            limit = id_count or devices
+            require(trusted < limit, "trusted", trusted, f"must be a device ID below {limit}")
             outputs, _ = self._output_counts(devices, f)
             if outputs != devices:
                 raise ConfigError(MERGED_VECTORS_MESSAGE, key="trusted", code="conflict")

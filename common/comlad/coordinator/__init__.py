@@ -26,6 +26,7 @@ from comlad.coordinator import events
 from comlad.coordinator._cohort import CacheView, Cohort, ReplyStatus
 from comlad.coordinator._coordinator import Coordinator
 from comlad.coordinator._exchanges import SILENCE_S, Exchange
+from comlad.coordinator._membership import Membership
 from comlad.coordinator._roster import Roster
 from comlad.coordinator._settings import Devices, draw_participants
 from comlad.coordinator._tally import Tally, TallyPolicy, TooFew
@@ -41,6 +42,7 @@ __all__ = [
     "Devices",
     "Exchange",
     "ExponentialBackoff",
+    "Membership",
     "Process",
     "ProgressTimer",
     "ReplyStatus",

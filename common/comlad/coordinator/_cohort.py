@@ -48,7 +48,8 @@ class Cohort:
 
     Attributes:
         round: The index of the round, from 0.
-        participants: The ascending ids of the devices that were drawn; None means all devices.
+        participants: The ascending ids of the devices that were drawn, which are never retired;
+            None means all ids.
         devices: The ascending ids of all devices that may reply: the participants, and the
             devices that were busy with an earlier round when this one opened.
         previously_rejected: The devices whose latest reply, in an earlier round, was rejected.
@@ -66,7 +67,7 @@ class Cohort:
         self.participants = participants
         self.devices: Sequence[int] = range(count)
         if participants is not None:
-            self.devices = tuple(sorted([*participants, *earlier_rounds]))
+            self.devices = tuple(sorted({*participants, *earlier_rounds}))
         self.previously_rejected = cache.rejected
 
         self._by_status: dict[ReplyStatus, set[int]] = {status: set() for status in _STATUSES}

@@ -49,6 +49,7 @@ class Coordinator:
             policy = replace(policy, weigh=CachedWeigh(policy.weigh))
         self._policy = policy
         self._seed = seed
+        self._id_count = policy.devices.count  # a round's plan has one row for each id
         self._accepts_claims = accepts_claims
         self._now = 0.0
         self._roster = MutableRoster(samples or {})
@@ -59,6 +60,8 @@ class Coordinator:
         self._reinstated: set[int] = set()  # reinstated devices that do not take part yet
         self._pending: dict[int, int] = {}  # see the property `pending`
 
+        if was_absent is not None:
+            was_absent = {device for device in was_absent if policy.devices.is_member(device)}
         # None once the first round may open.
         self._start_policy: StartPolicy | None = StartPolicy(policy.devices, was_absent)
         self._cohort: MutableCohort | None = None  # while a round is open
@@ -116,7 +119,7 @@ class Coordinator:
         earlier_rounds = {
             device: sent_round
             for device, sent_round in self._pending.items()
-            if sent_round >= oldest_round
+            if sent_round >= oldest_round and devices.is_member(device)
         }
         for exchange in self._exchanges.owed.values():
             exchange.is_expired = earlier_rounds.keys().isdisjoint(exchange.devices)
@@ -126,18 +129,15 @@ class Coordinator:
             available = self._available_devices() if candidates is None else set(candidates)
             available -= self._roster.departed(round) | earlier_rounds.keys()
             participants = draw_participants(devices, self._seed, round, available)
+        elif devices.member_count < self._id_count:
+            participants = tuple(devices.members)
 
-        cached_rounds = {
-            device: update_round
-            for device, update_round in cache.rounds.items()
-            if update_round >= oldest_round and (device, round) not in self._evictions
-        }
         cohort = MutableCohort(
             round=round,
-            count=devices.count,
+            count=self._id_count,
             participants=participants,
             earlier_rounds=earlier_rounds,
-            cache=CacheView(cached_rounds, cache.rejected),
+            cache=self._usable_cache(cache, round),
         )
 
         # A reinstated device stays suspended until its reply to an earlier round has arrived.
@@ -226,10 +226,10 @@ class Coordinator:
         return self._final_wait.received
 
     def absent(self) -> list[int]:
-        """The ascending ids of the devices that are neither connected nor excluded."""
-        if len(self._exchanges.connected) == self.devices.count:  # as in most rounds
+        """The ascending ids of the devices that are not connected, excluded or retired."""
+        if len(self._exchanges.connected) == self.devices.member_count:  # as in most rounds
             return []
-        everyone = set(range(self.devices.count))
+        everyone = set(self.devices.members)
         return sorted(everyone - self._exchanges.connected.keys() - self._roster.excluded)
 
     def weighting(self) -> Weighting | None:
@@ -237,7 +237,7 @@ class Coordinator:
         samples = self._roster.samples
         if self._policy.weigh is None or not samples:
             return None
-        return self._policy.weigh(samples)
+        return self._policy.weigh(samples, self.devices)
 
     def delays(self) -> events.Delayed | None:
         """Return a notice about the devices that have at least doubled the run's time, or None."""
@@ -315,7 +315,7 @@ class Coordinator:
 
     def _wait_for_connections(self, advice: str = "") -> list[Action]:
         """Return a `Waiting` notice if one is due, or `Stop` if no device can ever return."""
-        if len(self._roster.banned) == self.devices.count:
+        if len(self._roster.banned) == self.devices.member_count:
             error = RoundError("all devices have been banned", code="too-few-replies")
             return [events.Stop(error)]
         if self._is_waiting_futile():
@@ -340,7 +340,7 @@ class Coordinator:
         """Return True if no device can still connect or be reinstated, because bans are final."""
         connected = self._exchanges.connected
         disconnected_bans = sum(device not in connected for device in self._roster.banned)
-        are_all_here = len(connected) + disconnected_bans == self.devices.count
+        are_all_here = len(connected) + disconnected_bans == self.devices.member_count
         return are_all_here and not self._roster.suspended
 
     def _available_devices(self) -> set[int]:
@@ -352,6 +352,22 @@ class Coordinator:
             for busy_process in self._exchanges.owed:
                 available.difference_update(busy_process)
         return available
+
+    def _usable_cache(self, cache: CacheView, round: int) -> CacheView:
+        """The cache without expired or evicted updates, and without retired devices.
+
+        A retired device whose last reply was rejected would otherwise lower f for good.
+        """
+        devices = self.devices
+        oldest_round = round - devices.max_staleness
+        rounds = {
+            device: update_round
+            for device, update_round in cache.rounds.items()
+            if update_round >= oldest_round
+            and (device, round) not in self._evictions
+            and devices.is_member(device)
+        }
+        return CacheView(rounds, cache.rejected.difference(devices.retired))
 
     # The events.
 
@@ -401,7 +417,7 @@ class Coordinator:
             case events.Banned(device, reason, first_round):
                 self._roster.ban(device, Ban(reason, first_round))
                 self._apply_without_actions(events.Excluded(device, reason))
-            case events.Revoked(device, reason):
+            case events.Revoked(device, reason) if self.devices.is_member(device):
                 self._roster.revoke(device, reason)
             case events.Suspended(device):
                 self._roster.suspend(device)
@@ -413,6 +429,8 @@ class Coordinator:
             case events.StalenessChanged(max_staleness):
                 devices = replace(self.devices, max_staleness=max_staleness)
                 self._policy = replace(self._policy, devices=devices)
+            case events.MembershipChanged(membership):
+                self._policy = replace(self._policy, devices=membership.applied_to(self.devices))
         if cohort is not None:
             no_longer_awaited = _apply_to_cohort(cohort, event)
             self._release(no_longer_awaited)

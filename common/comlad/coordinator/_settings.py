@@ -1,6 +1,6 @@
 """The [devices] table, and the random draw of a round's participants."""
 
-from collections.abc import Collection, Set
+from collections.abc import Collection, Sequence, Set
 from dataclasses import dataclass
 from functools import cache
 from math import comb, inf
@@ -36,7 +36,10 @@ class Devices(Validated):
     """The [devices] table.
 
     Args:
-        count: N, the number of devices and of data subsets.
+        count: N, the number of devices and of data subsets. If the devices have their own data, a
+            resumed run may raise it to add devices.
+        retired: The ids of devices that have left for good. They are neither awaited nor admitted.
+            They still count toward `count`, so retiring a device never lowers f.
         byzantine: The number of Byzantine devices to choose at random, or a list of their ids.
         redraw: Draw a new set of Byzantine devices in every round.
         tolerate: f, the number or fraction of devices that the aggregator expects to be Byzantine
@@ -70,7 +73,7 @@ class Devices(Validated):
             "skip" leaves the model unchanged. With `per_round`, "repeat" acts like "skip", except
             that without `deadline_s` it first extends the round while a missing device is still at
             work. With "wait", the start and the final model also wait without limit for the devices
-            in `always_await`, or for all devices if `quorum` equals `count`.
+            in `always_await`, or for all devices if `quorum` requires all.
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
             If a script has skipped the round and at most f other devices are missing, the round is
             skipped instead.
@@ -115,12 +118,14 @@ class Devices(Validated):
     always_await: tuple[int, ...] = ()
     wait_budget: NonNegativeFloat | None = None
     max_skipped: Probability = 0.25
+    retired: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
         wait_s = self.final_wait_s
         require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
         self._check_byzantine()
+        self._check_retired()
         self._check_participation()
         self._check_waiting()
 
@@ -150,8 +155,24 @@ class Devices(Validated):
         require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
         require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
 
+    def _check_retired(self) -> None:
+        retired = self.retired
+        are_distinct = len(set(retired)) == len(retired)
+        all_exist = all(0 <= device < self.count for device in retired)
+        requirement = f"must be distinct ids from 0 to {self.count - 1}"
+        require(are_distinct and all_exist, "retired", retired, requirement)
+
+        f = max(self.tolerated, self.byzantine_count)
+        requirement = f"must leave at least {2 * f + 1} of the {self.count} devices"
+        hint = f"retiring never lowers f = {f}, so add devices or retire fewer" if f else ""
+        require(self.member_count > 2 * f, "retired", retired, requirement, hint)
+
+        is_awaited = not set(retired).isdisjoint(self.always_await)
+        requirement = "must not list a retired device"
+        require(not is_awaited, "always_await", self.always_await, requirement, code="conflict")
+
     def _check_participation(self) -> None:
-        count = self.count
+        count = self.member_count
         drawn = self.participants
         require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
         if self.quorum is not None:
@@ -174,7 +195,23 @@ class Devices(Validated):
             requirement = f"must have {count} entries, each {SAMPLE_COUNT_REQUIREMENT}"
             require(len(self.samples) == count and are_counts, "samples", self.samples, requirement)
         if self.cap is not None:
-            require(1 / count <= self.cap <= 1, "cap", self.cap, f"must be from 1/{count} to 1")
+            shares = self.member_count
+            require(1 / shares <= self.cap <= 1, "cap", self.cap, f"must be from 1/{shares} to 1")
+
+    @property
+    def members(self) -> Sequence[int]:
+        """The ascending ids of the devices that are not retired."""
+        if not self.retired:
+            return range(self.count)
+        return tuple(sorted(set(range(self.count)).difference(self.retired)))
+
+    @property
+    def member_count(self) -> int:
+        """The number of devices that are not retired."""
+        return self.count - len(self.retired)
+
+    def is_member(self, device: int) -> bool:
+        return device < self.count and device not in self.retired
 
     @property
     def byzantine_count(self) -> int:
@@ -191,12 +228,12 @@ class Devices(Validated):
     @property
     def participants(self) -> int:
         """The number of devices that are drawn for each round."""
-        return self.count if self.per_round is None else self.per_round
+        return self.member_count if self.per_round is None else self.per_round
 
     @property
     def aggregated(self) -> int:
         """The number of updates that the aggregator receives if no device is missing."""
-        return self.count if self.max_staleness else self.participants
+        return self.member_count if self.max_staleness else self.participants
 
     @property
     def required_replies(self) -> int:
@@ -219,16 +256,16 @@ class Devices(Validated):
     @property
     def byzantine_per_round(self) -> int:
         """The mean number of Byzantine updates in a round, rounded up but kept a minority."""
-        mean = _ceil_divide(self.byzantine_count * self.aggregated, self.count)
+        mean = _ceil_divide(self.byzantine_count * self.aggregated, self.member_count)
         largest_minority = (self.aggregated - 1) // 2
         return min(mean, max(largest_minority, 1))
 
     @property
     def tolerated_per_round(self) -> int:
         """The number of Byzantine devices that the aggregator expects in one round."""
-        if self.aggregated == self.count:
+        if self.aggregated == self.member_count:
             return self.tolerated
-        return _tolerated_of_drawn(self.count, self.tolerated, self.participants)
+        return _tolerated_of_drawn(self.member_count, self.tolerated, self.participants)
 
     @property
     def awaits_everybody(self) -> bool:
@@ -250,13 +287,13 @@ class Devices(Validated):
         """The devices that the run waits for without limit, even while they are disconnected."""
         if not self.waits_without_limit:
             return frozenset()
-        if self.quorum == self.count:
-            return frozenset(range(self.count))
+        if self.quorum == self.member_count:
+            return frozenset(self.members)
         return frozenset(self.always_await)
 
     def probability_of_more_attackers(self, byzantine: int) -> float:
         """The probability that a round draws more than this number of the f attackers."""
-        count = self.count
+        count = self.member_count
         f = self.tolerated
         drawn = self.aggregated
         larger_counts = range(byzantine + 1, min(f, drawn) + 1)
@@ -267,7 +304,7 @@ class Devices(Validated):
         """Describe partial participation and its risk in one line; None if all participate."""
         if self.per_round is None:
             return None
-        text = f"{self.per_round} of {self.count} participate in each round"
+        text = f"{self.per_round} of {self.member_count} participate in each round"
         if self.tolerated:
             expected = self.tolerated_per_round
             probability = self.probability_of_more_attackers(expected)
@@ -288,8 +325,9 @@ def draw_participants(
         return None
     rng = server_generator(seed, RandomStream.PARTICIPANTS, round)
     order = rng.permutation(devices.count).tolist()
-    if connected is not None:
-        order = [device for device in order if device in connected]
+    if connected is None:
+        connected = set(devices.members)
+    order = [device for device in order if device in connected]
     return tuple(sorted(order[: devices.per_round]))
 
 

@@ -26,7 +26,8 @@ class StartPolicy:
     Each rule has its own timer, so attackers cannot postpone a start by connecting and leaving.
 
     Args:
-        was_absent: The devices that were absent at the checkpoint; None for a first start.
+        was_absent: The devices that were absent at the checkpoint, or have been added since; None
+            for a first start.
     """
 
     def __init__(self, settings: Devices, was_absent: Set[int] | None) -> None:
@@ -41,11 +42,11 @@ class StartPolicy:
         settings = self._settings
         # Count instead of listing the absent devices, because this runs for every join.
         absent_excluded_count = sum(device not in connected for device in excluded)
-        absent_count = settings.count - len(connected) - absent_excluded_count
+        absent_count = settings.member_count - len(connected) - absent_excluded_count
         if absent_count == 0:
             return now
 
-        if self._was_absent is not None and len(self._indispensable) == settings.count:
+        if self._was_absent is not None and len(self._indispensable) == settings.member_count:
             return now
         if self._was_absent is None:
             # A first start fixes the feature scales, to which these devices must contribute.

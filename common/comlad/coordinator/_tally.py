@@ -22,24 +22,28 @@ from comlad.coordinator._settings import Devices
 from comlad.errors import ErrorCode
 from comlad.method import RoundAggregator
 
-# Turns the sample counts of devices, by id, into their weights.
-Weigh = Callable[[Mapping[int, int]], Weighting]
+# Turns the sample counts of devices, by id, into their weights under a [devices] table.
+Weigh = Callable[[Mapping[int, int], Devices], Weighting]
 
 
 class CachedWeigh:
-    """A `Weigh` that repeats its last result for the same mapping, which must not be modified.
+    """A `Weigh` that repeats its last result for the same objects, which must not be modified.
 
     Capping the counts of 10,000 devices takes 60 ms, and a round may be reviewed after each reply.
     """
 
     def __init__(self, weigh: Weigh) -> None:
         self._weigh = weigh
-        self._last: tuple[Mapping[int, int], Weighting] | None = None
+        self._last: tuple[Mapping[int, int], Devices, Weighting] | None = None
 
-    def __call__(self, samples: Mapping[int, int]) -> Weighting:
-        if self._last is None or self._last[0] is not samples:
-            self._last = samples, self._weigh(samples)
-        return self._last[1]
+    def __call__(self, samples: Mapping[int, int], devices: Devices) -> Weighting:
+        if self._last is not None:
+            last_samples, last_devices, weighting = self._last
+            if last_samples is samples and last_devices is devices:
+                return weighting
+        weighting = self._weigh(samples, devices)
+        self._last = samples, devices, weighting
+        return weighting
 
 
 class Tally(NamedTuple):
@@ -99,7 +103,7 @@ class TallyPolicy:
 
     def shortfall(self, cohort: Cohort, samples: Mapping[int, int]) -> TooFew | None:
         """The reason why a round should wait for more replies; None if it can close."""
-        if len(cohort.accepted) < self.devices.count:  # saves the counting in most rounds
+        if len(cohort.accepted) < self.devices.member_count:  # saves the counting in most rounds
             counts = self._counts_of(cohort)
             too_few = self._unweighted_shortfall(counts) or self._always_await_shortfall(cohort)
             if too_few:
@@ -107,8 +111,8 @@ class TallyPolicy:
         if not samples:
             return None
 
-        drawn = cohort.participants
-        if drawn is not None and cohort.accepted >= set(drawn):
+        is_drawn = self.devices.per_round is not None
+        if is_drawn and cohort.accepted >= set(cohort.participants or ()):
             return None  # waiting cannot improve an unlucky draw, so the round is skipped at once
         tally = self._weighted_tally(cohort, samples)
         return tally if isinstance(tally, TooFew) else None
@@ -182,7 +186,7 @@ class TallyPolicy:
         if self.devices.max_staleness:
             return counts.uncounted
         asked = self.devices.participants - counts.rejected
-        not_faulty = self.devices.count - counts.faulty
+        not_faulty = self.devices.member_count - counts.faulty
         return min(asked, not_faulty) - counts.counted
 
     def _unweighted_shortfall(self, counts: _Counts) -> TooFew | None:
@@ -202,7 +206,7 @@ class TallyPolicy:
     def _quorum_shortfall(self, counts: _Counts) -> TooFew | None:
         if counts.accepted == 0:
             return TooFew(self._describe_replies(counts))
-        quorum = min(self.devices.required_replies, self.devices.count - counts.excluded)
+        quorum = min(self.devices.required_replies, self.devices.member_count - counts.excluded)
         if counts.accepted < quorum:
             return TooFew(f"{self._describe_replies(counts)}, but the quorum is {quorum}")
         return None
@@ -217,7 +221,7 @@ class TallyPolicy:
             requirement = f"f = {f} requires {2 * f + 1} for an honest majority"
             return TooFew(f"{self._describe_replies(counts)}, but {requirement}")
 
-        problem = f"only {counts.counted} of {devices.count} devices have a cached update"
+        problem = f"only {counts.counted} of {devices.member_count} devices have a cached update"
         reason = f"{problem}, so attackers could be the majority"
         if devices.per_round:
             reason += "; if this persists, increase [devices] per_round or max_staleness"
@@ -259,7 +263,7 @@ class TallyPolicy:
         """
         assert self.weigh is not None
         aggregation = self.aggregator.aggregation
-        weighting = self._without_excluded(self.weigh(samples), cohort)
+        weighting = self._without_excluded(self.weigh(samples, self.devices), cohort)
         if reason := weighting.shortfall(aggregation, "[devices] tolerate"):
             return TooFew(reason)
         weighting = self._of_participants(weighting, cohort)
@@ -295,7 +299,8 @@ class TallyPolicy:
 
     def _of_participants(self, weighting: Weighting, cohort: Cohort) -> Weighting:
         """Restrict the weights of a synchronous round to the devices that were drawn."""
-        if cohort.participants is None or self.devices.max_staleness:
+        if self.devices.per_round is None or self.devices.max_staleness:
             return weighting
+        assert cohort.participants is not None
         tolerate = min(self.devices.tolerated_per_round, weighting.tolerate)
         return weighting.restricted_to(cohort.participants, tolerate)

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from comlad.coordinator._membership import Membership
 from comlad.errors import ErrorCode, RoundError
 
 # A device process is identified by the ids of its devices, which share one stream.
@@ -238,6 +239,13 @@ class StalenessChanged:
     max_staleness: int
 
 
+@dataclass(frozen=True, slots=True)
+class MembershipChanged:
+    """The next round of a replay has this membership. It may have fewer ids than the experiment."""
+
+    membership: Membership
+
+
 # Events from the driver's loop.
 
 
@@ -287,6 +295,7 @@ Event = (
     | Evicted
     | RolledBack
     | StalenessChanged
+    | MembershipChanged
     | Planned
     | Published
     | Tick

@@ -8,6 +8,7 @@ from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibili
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import HeldOutEvaluator, secrets_of
+from comlad.experiment._membership_changes import check_membership_change
 from comlad.experiment._on_devices import (
     with_device_data,
     with_earlier_scales,
@@ -43,6 +44,7 @@ __all__ = [
     "Setup",
     "changed_tables",
     "check_compatibility",
+    "check_membership_change",
     "code_directories",
     "describe_filled_in",
     "experiment_warnings",

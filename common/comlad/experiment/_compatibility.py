@@ -222,6 +222,7 @@ _OMNISCIENT_ON_MESSAGES = Condition(
     lambda run: _OMNISCIENT_ATTACK.applies(run) and _targets_messages(run),
 )
 _REDRAWN_ATTACKERS = Condition("[devices] redraw", lambda run: run.devices.redraw)
+_RETIRED_DEVICES = Condition("[devices] retired", lambda run: run.devices.retired)
 _DEVICE_SAMPLING = Condition("[devices] per_round", lambda run: run.devices.per_round)
 _ASYNCHRONOUS = Condition("[devices] max_staleness", lambda run: run.devices.max_staleness)
 _AUDITED_STATE = Condition(
@@ -241,6 +242,10 @@ _TOLERATED_FRACTION = Condition(
 )
 _GRADIENT_METRICS = Condition("[evaluation] gradients", lambda run: run.evaluation.gradients)
 _SCRIPTS = Condition('[problem] kind = "external"', lambda run: isinstance(run.problem, External))
+_SITE_DATA = Condition(
+    'training scripts or [problem] data = "devices"',
+    lambda run: _SCRIPTS.applies(run) or _DATA_ON_DEVICES.applies(run),
+)
 _SCRIPT_COMMAND = Condition("[devices] command", lambda run: run.devices.command)
 _SCRIPT_SETTINGS = Condition("[script]", lambda run: run.has_script_settings)
 _LOCAL_TRAINING = Condition("[local]", lambda run: run.local != Local())
@@ -424,10 +429,18 @@ _NOT_IMPLEMENTED = {
         _PER_DEVICE_MASK,
         _OMNISCIENT_ON_MESSAGES,
     ): 'the attacker does not know the honest devices\' masks; set compressor.index = "common"',
+    (_RETIRED_DEVICES, _OMNISCIENT_ATTACK): "the attacker simulates the devices of all ids; "
+    f"{_USE_BUILTIN_ATTACK} that is not omniscient",
+    (_RETIRED_DEVICES, _REDRAWN_ATTACKERS): "the attackers are drawn from all ids; "
+    "set devices.redraw = false",
+    (_RETIRED_DEVICES, _KUBERNETES): "each id gets a pod; remove devices.retired",
     (_EXTERNAL_ATTACK, _KUBERNETES): f"the pods only run comlad-byzantine; {_USE_BUILTIN_ATTACK}",
 }
 # The first condition cannot run without the second.
 _REQUIRED = {
+    (_RETIRED_DEVICES, _SITE_DATA): "otherwise the server splits the data into one subset per id, "
+    "and a subset would be lost; lower devices.count, and continue an earlier run's model with "
+    "--start-from",
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
     (_SCRIPT_SETTINGS, _SCRIPTS): "only a training script reads these settings; remove [script]",
     (

@@ -1,6 +1,6 @@
 """The Experiment class: all components and settings of a run."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -188,15 +188,24 @@ class Experiment:
             )
         return warnings
 
-    def weighting(self, stated: Mapping[int, int]) -> Weighting:
-        """Return the aggregation weights; `stated` maps device IDs to reported sample counts."""
-        devices = self.devices
+    def weighting(self, stated: Mapping[int, int], devices: Devices | None = None) -> Weighting:
+        """Return the aggregation weights.
+
+        If `tolerate` is a fraction, it refers to all samples that the run has had. Retired devices
+        then keep their weights, like absent ones, so that the Byzantine weight does not fall.
+
+        Args:
+            stated: Maps device IDs to reported sample counts.
+            devices: Replaces the [devices] table, for a round with a different membership.
+        """
+        devices = devices or self.devices
         tolerate = devices.byzantine_count if devices.tolerate is None else devices.tolerate
         certified_counts = dict(enumerate(devices.samples or ()))
+        dropped = () if isinstance(tolerate, float) else devices.retired
         return Weighting.from_counts(
-            stated,
+            _without(stated, dropped),
             tolerate,
-            certified_counts,
+            _without(certified_counts, dropped),
             devices.cap,
             are_trusted=not self.has_site_data,
             caps_by_default=True,
@@ -234,7 +243,7 @@ class Experiment:
             cause = "a round has only one device"
         elif devices.required_replies > other_device_count:
             cause = f"the quorum is {devices.required_replies}"
-        elif len(set(devices.always_await)) == devices.count:
+        elif len(set(devices.always_await)) == devices.member_count:
             cause = "always_await lists all devices"
         elif devices.max_staleness:
             return  # cached updates stand in for the missing replies
@@ -265,11 +274,16 @@ class Experiment:
             raise invalid_value_error(key, devices.tolerate, "must cover at least one device", hint)
 
         with error_context("[aggregator]"):
-            aggregator.check_run(devices.aggregated, devices.tolerated_per_round)
+            aggregator.check_run(
+                devices.aggregated, devices.tolerated_per_round, id_count=devices.count
+            )
             rule = aggregator.rule
             if isinstance(rule, UsesTrustedDevice) and not devices.redraw:
                 is_honest = rule.trusted not in self.byzantine
                 require(is_honest, "trusted", rule.trusted, "must be an honest device")
+            if isinstance(rule, UsesTrustedDevice):
+                is_member = devices.is_member(rule.trusted)
+                require(is_member, "trusted", rule.trusted, "must not be in [devices] retired")
 
         if devices.max_staleness:
             self._check_cache_size()
@@ -286,9 +300,16 @@ class Experiment:
         devices = self.devices
         f = devices.tolerated
         cached_count = devices.participants * (devices.max_staleness + 1)
-        if cached_count <= 2 * f or self.aggregator.shortfall(min(cached_count, devices.count), f):
+        update_count = min(cached_count, devices.member_count)
+        if cached_count <= 2 * f or self.aggregator.shortfall(update_count, f):
             requirement = f"must be larger, because at most {cached_count} updates would be cached"
             hint = f"the aggregator needs more to withstand {f} attackers"
             raise invalid_value_error(
                 "[devices] max_staleness", devices.max_staleness, requirement, hint
             )
+
+
+def _without(counts: Mapping[int, int], devices: Collection[int]) -> Mapping[int, int]:
+    if not devices:
+        return counts
+    return {device: count for device, count in counts.items() if device not in devices}

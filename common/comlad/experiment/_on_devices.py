@@ -71,19 +71,20 @@ def with_device_data(
         prepared: A run with [problem] data = "devices".
         source: The location of a device's samples, with {device} in place of the device ID.
         reporting: The IDs of the devices that hold out samples to report metrics on.
-        devices: The IDs of the devices whose samples are read (default: all). Any other device
-            trains on one placeholder sample, so its updates must not be used.
+        devices: The IDs of the devices whose samples are read (default: all that are not retired).
+            Any other device trains on one placeholder sample, so its updates must not be used.
 
     Raises:
         ConfigError: The experiment has central data, or the samples do not fit the problem.
     """
     problem = prepared.experiment.problem
     device_count = prepared.experiment.devices.count
+    members = prepared.experiment.devices.members
     if not is_on_devices(problem):
         message = '--data requires [problem] data = "devices"; set that key or remove the option'
         raise ConfigError(message, key="--data", code="conflict")
 
-    samples_by_device = read_device_samples(problem, source, devices or range(device_count))
+    samples_by_device = read_device_samples(problem, source, devices or members)
     if columns_without_scales(problem):
         reports = {}
         for device, device_samples in samples_by_device.items():

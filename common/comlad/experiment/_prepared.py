@@ -18,6 +18,7 @@ from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import can_evaluate, secrets_of
 from comlad.experiment._features.weights import sample_counts
 from comlad.experiment._loaded import Feature, HookStates, LoadedRun
+from comlad.experiment._membership_changes import check_remaining_weight
 from comlad.experiment._start import read_start, read_start_buffers
 from comlad.experiment._summary import summarize
 from comlad.experiment._toml_tables import describe_filled_in
@@ -230,6 +231,7 @@ class PreparedRun(LoadedRun):
         """
         weighting = self.experiment.weighting(self.samples)
         aggregation = self.experiment.aggregator
+        check_remaining_weight(self.experiment, self.samples)
         weighting.check(aggregation, "[devices] tolerate")
         return weighting.warnings(aggregation)
 

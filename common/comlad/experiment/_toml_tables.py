@@ -246,7 +246,7 @@ def fixed_settings(experiment: Experiment) -> Table:
 
     The name, [script], the evaluation, the network, the conditions for closing a round and the
     limits on weights may change. So may the number of rounds, unless it determines the noise of
-    [privacy].
+    [privacy]. `check_membership_change` allows further changes to [devices].
     """
     tables = write_experiment(replace(experiment, network=None, script=ScriptSettings()))
     del tables["name"]

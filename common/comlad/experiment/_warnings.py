@@ -75,9 +75,9 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
         yield (
             f"[devices] per_round = {devices.per_round}: with {devices.tolerated} Byzantine "
-            f"devices out of {devices.count}, one round in {round(1 / probability):,} samples more "
-            f"than {f} of them, which no aggregator withstands; increase per_round, or set "
-            "devices.max_staleness to aggregate the latest update of every device"
+            f"devices out of {devices.member_count}, one round in {round(1 / probability):,} "
+            f"samples more than {f} of them, which no aggregator withstands; increase per_round, "
+            "or set devices.max_staleness to aggregate the latest update of every device"
         )
     else:  # these warnings would only repeat the advice to increase per_round
         yield from _silence_warnings(experiment)
@@ -112,7 +112,7 @@ def _silence_warnings(experiment: Experiment) -> Iterator[str]:
                 "or lower devices.tolerate"
             )
         return
-    if devices.count <= 3 * devices.tolerated:
+    if devices.member_count <= 3 * devices.tolerated:
         return  # no setting can guarantee progress with so few devices
 
     if lacks_majority:

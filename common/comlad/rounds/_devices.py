@@ -72,13 +72,13 @@ def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Grou
     """The device ids of each comlad-device process, and of each comlad-byzantine process.
 
     With `redraw` any device may become Byzantine. All devices then run comlad-byzantine, which
-    attacks only in the rounds for which they are drawn.
+    attacks only in the rounds for which they are drawn. Retired devices have no process.
     """
-    everyone = frozenset(range(devices.count))
+    everyone = frozenset(devices.members)
     is_redrawn = devices.redraw and devices.byzantine_count > 0
     byzantine = everyone if is_redrawn else byzantine_devices(devices, seed)
     honest_groups = _chunks(sorted(everyone - byzantine), per_process)
-    byzantine_groups = _chunks(sorted(byzantine), per_process)
+    byzantine_groups = _chunks(sorted(byzantine & everyone), per_process)
     return honest_groups, byzantine_groups
 
 

@@ -49,7 +49,13 @@ from comlad.runs._records import (
     read_participation,
 )
 from comlad.runs._status import DeviceStatus, RunState, RunStatus, device_table, printable
-from comlad.runs._totals import REPLY_KINDS, Totals, describe_audits, staleness_advice
+from comlad.runs._totals import (
+    REPLY_KINDS,
+    Totals,
+    describe_audits,
+    describe_membership_change,
+    staleness_advice,
+)
 
 __all__ = [
     "BYTE_UNITS",
@@ -81,6 +87,7 @@ __all__ = [
     "Traffic",
     "check_skipped_rounds",
     "describe_audits",
+    "describe_membership_change",
     "describe_metrics",
     "device_table",
     "finite",

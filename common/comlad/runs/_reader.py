@@ -47,7 +47,8 @@ class RunReader:
 
             summary_changed = previous_summary is not None and previous_summary != self.summary
             can_continue = self._seek_to_new_lines(lines)
-            if summary_changed or not can_continue:
+            has_grown = self.experiment["devices"]["count"] != self.totals.devices
+            if summary_changed or has_grown or not can_continue:
                 lines.seek(0)
                 self._position = 0
                 self._last_line = b""

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from comlad.config import format_ids
+from comlad.coordinator import Membership
 from comlad.errors import ConfigError
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
@@ -172,6 +173,7 @@ class Participation:
             cannot in a networked run.
         reports: The metrics that devices have reported since the previous round.
         extras: The extra fields of the round's plan.
+        membership: The devices that belonged to the run; None if they cannot change.
         was_networked: Whether the round ran over a network. Only `from_json` sets this.
     """
 
@@ -193,10 +195,13 @@ class Participation:
     attack_sees_cache: bool = False
     reports: Mapping[int, SiteReport] = field(default_factory=dict)
     extras: Mapping[str, Any] = field(default_factory=dict)
+    membership: Membership | None = None
     was_networked: bool = field(default=False, compare=False)
 
     def accepted(self, device_count: int) -> set[int]:
         """The ids of the devices whose reply was accepted."""
+        if self.membership is not None:  # devices may have been added after this round
+            device_count = self.membership.count
         asked = range(device_count) if self.participants is None else self.participants
         answered = set(self.arrived if self.max_staleness else asked)
         return answered.difference(self.missing, self.pending, self.rejected)
@@ -226,6 +231,8 @@ class Participation:
         }
         line.update(_drop_empty(optional))
 
+        if self.membership is not None:
+            line["membership"] = self.membership.to_json()
         if self.rollback is not None:
             line["rollback"] = self.rollback._asdict()
         if self.audit is not None:
@@ -256,6 +263,7 @@ class Participation:
             attack_sees_cache=line.get("attack_sees_cache", False),
             reports={int(device): SiteReport(**report) for device, report in reports.items()},
             extras=dict(line.get("extras", {})),
+            membership=Membership.from_json(line["membership"]) if "membership" in line else None,
             was_networked="phases" in line,
         )
 
@@ -476,6 +484,10 @@ def _check_record(record: RoundRecord, expected_round: int, devices: int) -> Non
             if type(device) is not int or not 0 <= device < devices:
                 message = f"device ids must be from 0 to {devices - 1}, but one is {device!r}"
                 raise ValueError(message)
+
+    membership = participation.membership
+    if membership is not None and not 1 <= membership.count <= devices:
+        raise ValueError(f"it has {membership.count} devices, but the experiment has {devices}")
 
     staleness = participation.max_staleness
     if type(staleness) is not int or staleness < 0:

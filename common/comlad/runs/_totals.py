@@ -3,11 +3,12 @@
 import json
 import math
 from collections.abc import Collection, Iterable, Mapping
-from operator import add
+from itertools import zip_longest
 from typing import Any
 
 from comlad.config import format_ids
-from comlad.runs._bytes import ByteCount, Bytes, overhead, readable_bytes
+from comlad.coordinator import Membership
+from comlad.runs._bytes import ByteCount, Bytes, DeviceBytes, overhead, readable_bytes
 from comlad.runs._metrics import Metrics, SiteReport, site_metrics
 from comlad.runs._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
 
@@ -64,6 +65,10 @@ class Totals:
         self.mismatched_builds: dict[str, str] = {}  # keyed by the device id as a string
         self.excluded: list[int] = []  # the ids of the banned devices
         self.pending: list[int] = []  # the ids of the devices that were busy after the last round
+        self.retired: list[int] = []
+        self.id_count: int | None = None  # [devices] count in the last round, if it can change
+        # Each has the first "round" with a new membership, and the "added" and "retired" ids.
+        self.membership_changes: list[dict[str, Any]] = []
 
         self.audited = 0  # the number of recomputed replies
         self.state_bytes = 0  # the size of the states that devices uploaded for audits
@@ -82,6 +87,8 @@ class Totals:
 
     def add(self, record: RoundRecord) -> None:
         """Add the next round. Records must be added in order."""
+        if record.participation.membership is not None:
+            self.set_membership(record.participation.membership)
         self.rounds = record.round + 1
         self.seconds += record.seconds
         if record.round == 0 or self.simulated_seconds is not None:
@@ -111,6 +118,22 @@ class Totals:
         }
         self.add_bytes(traffic)
 
+    def set_membership(self, membership: Membership) -> None:
+        """Note the membership of the next round, and make room for any new devices."""
+        if membership.count > self.devices:
+            _append_devices(vars(self), vars(Totals(membership.count - self.devices)))
+            self.devices = membership.count
+            self.device_bytes = _padded(self.device_bytes, self.devices)
+
+        if self.id_count is not None:
+            added = list(range(self.id_count, membership.count))
+            retired = sorted(set(membership.retired).difference(self.retired))
+            if added or retired:
+                change = {"round": self.rounds, "added": added, "retired": retired}
+                self.membership_changes = [*self.membership_changes, change]
+        self.id_count = membership.count
+        self.retired = sorted(membership.retired)
+
     @property
     def discarded(self) -> int:
         """The number of rounds that rollbacks have removed from the model."""
@@ -135,14 +158,15 @@ class Totals:
         accepted = self.replies["accepted"]
         missing = self.replies["missing"]
         rejected = self.replies["rejected"]
+        members = [device for device in range(self.devices) if device not in self.retired]
         if not self.is_asynchronous:
-            return [device for device in range(self.devices) if missing[device] > accepted[device]]
+            return [device for device in members if missing[device] > accepted[device]]
 
         steps = self.rounds - self.skipped
         devices = []
-        for device, counted in enumerate(self.counted):
+        for device in members:
             is_faulty = rejected[device] > accepted[device] or device in self.excluded
-            is_rarely_used = counted < steps / 2
+            is_rarely_used = self.counted[device] < steps / 2
             if is_rarely_used and not is_faulty:
                 devices.append(device)
         return devices
@@ -230,7 +254,10 @@ class Totals:
         There is at most one such round per device, so warm-up rounds cannot hide an outage.
         """
         participation = record.participation
+        member_count = (self.id_count or self.devices) - len(self.retired)
         is_sampled = participation.participants is not None
+        if self.retired:  # the participants may simply be all remaining devices
+            is_sampled = len(participation.participants or ()) < member_count
         has_stepped = self.skipped < self.rounds
         if not participation.max_staleness or not is_sampled or has_stepped:
             return False
@@ -350,7 +377,7 @@ class Totals:
             self.device_bytes = _add_layers(self.device_bytes, table["devices"])
         else:
             self.bytes = table["bytes"]
-            self.device_bytes = table["devices"]
+            self.device_bytes = _padded(table["devices"], self.devices)
         for direction, counts in table.get("framing", {}).items():
             _accumulate(self.framing[direction], counts)
         for stream in table.get("streams", ()):
@@ -368,6 +395,16 @@ class Totals:
             "streams": list(self.streams.values()),
             "framing": self.framing,
         }
+
+
+def describe_membership_change(change: Mapping[str, Any]) -> str:
+    """Describe an entry of `Totals.membership_changes` in a phrase."""
+    parts = []
+    for verb in ("added", "retired"):
+        if ids := change[verb]:
+            noun = "devices" if len(ids) > 1 else "device"
+            parts.append(f"{verb} {noun} {format_ids(ids)}")
+    return f"{' and '.join(parts)} before round {change['round']}"
 
 
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
@@ -470,10 +507,28 @@ def _add_layers(sums: Mapping[str, Any], counts: Mapping[str, Any]) -> dict[str,
 
 
 def _add_elementwise(a: Any, b: Any) -> Any:
-    """Add two numbers, or two lists element by element."""
+    """Add two numbers, or two lists by device. A list lacks the devices that were added later."""
     if isinstance(a, list):
-        return list(map(add, a, b))
+        return [left + right for left, right in zip_longest(a, b, fillvalue=0)]
     return a + b
+
+
+def _padded(counts: DeviceBytes, devices: int) -> DeviceBytes:
+    """Add zeros for the devices that were added after these bytes were counted."""
+    return {
+        direction: {layer: [*row, *[0] * (devices - len(row))] for layer, row in layers.items()}
+        for direction, layers in counts.items()
+    }
+
+
+def _append_devices(attributes: dict[str, Any], added: Mapping[str, Any]) -> None:
+    """Extend all lists in nested dicts by those of new totals, which are empty unless by device."""
+    for name in attributes.keys() & added.keys():
+        if isinstance(added[name], list):
+            attributes[name] = attributes[name] + added[name]
+        elif isinstance(added[name], dict):
+            attributes[name] = dict(attributes[name])  # it may be shared with a record
+            _append_devices(attributes[name], added[name])
 
 
 def _accumulate(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:

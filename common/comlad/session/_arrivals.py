@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from comlad.coordinator import Action, Coordinator, Process, ReplyStatus, events
+from comlad.coordinator import Action, Coordinator, Membership, Process, ReplyStatus, events
 from comlad.errors import RoundError
 from comlad.runs import Participation
 from comlad.session._processes import SimulatedProcesses
@@ -41,7 +41,7 @@ class ArrivalSource:
         """Wait until a round may open. A replay returns the record of the round."""
         if not coordinator.connected:
             # All devices act in unison, so one exchange suffices.
-            everyone = tuple(range(coordinator.devices.count))
+            everyone = tuple(coordinator.devices.members)
             coordinator.handle(events.Joined(everyone))
             coordinator.handle(events.Ready([everyone]))
         if not may_proceed(coordinator):
@@ -79,7 +79,7 @@ class ArrivalSource:
 
 
 class RecordedArrivals(ArrivalSource):
-    """Repeats the arrivals of a recorded run, including any change of [devices] max_staleness.
+    """Repeats the arrivals of a recorded run, including changes of the [devices] table.
 
     Each device is a separate process, and is connected only in the rounds whose plan it received.
     The record alone decides when rounds open and close, so the coordinator gets no `Tick`.
@@ -105,8 +105,12 @@ class RecordedArrivals(ArrivalSource):
         recorded = self._rounds[round]
         if recorded.max_staleness != coordinator.devices.max_staleness:
             coordinator.handle(events.StalenessChanged(recorded.max_staleness))
+        membership = recorded.membership
+        if membership is not None and membership != Membership.of(coordinator.devices):
+            coordinator.handle(events.MembershipChanged(membership))
+            coordinator.handle(events.Dismissed(membership.retired))
 
-        everyone = set(range(coordinator.devices.count))
+        everyone = set(coordinator.devices.members)
         sent = recorded.sent if recorded.max_staleness else everyone
         # A device that the record mentions, but that was not sent this round, is busy with an
         # earlier one. It may appear only in `recovered`, if its reply expires in this round.

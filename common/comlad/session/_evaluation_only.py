@@ -31,7 +31,7 @@ def judge_evaluation(
         devices: The [devices] table.
         with_local_tensors: The devices whose scripts keep tensors local.
     """
-    silent = set(range(devices.count)).difference(sites.reports)
+    silent = set(devices.members).difference(sites.reports)
     shortfall = _shortfall(sites, devices, silent)
     if shortfall:
         reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
@@ -40,9 +40,9 @@ def judge_evaluation(
     warnings = []
     if silent:
         warnings.append(
-            f"the evaluation covers {len(sites.reports)} of {devices.count} sites, because "
+            f"the evaluation covers {len(sites.reports)} of {devices.member_count} sites, because "
             f"{_name(silent)} reported no metrics; to require all, set [devices] quorum = "
-            f"{devices.count}"
+            f"{devices.member_count}"
         )
     personalized = sites.reports.keys() & set(with_local_tensors)
     if personalized:
@@ -58,7 +58,7 @@ def _shortfall(sites: SiteEvaluation, devices: Devices, silent: set[int]) -> str
     if not sites.reports:
         return "no device reported metrics"
 
-    coverage = f"only {len(sites.reports)} of {devices.count} devices reported metrics"
+    coverage = f"only {len(sites.reports)} of {devices.member_count} devices reported metrics"
     if devices.quorum is not None and len(sites.reports) < devices.quorum:
         return f"{coverage}, but the quorum is {devices.quorum}"
     required = silent.intersection(devices.always_await)

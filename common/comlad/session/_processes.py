@@ -30,7 +30,7 @@ class SimulatedProcesses:
     is_replay: bool
 
     def __post_init__(self) -> None:
-        self._device_count = self.coordinator.devices.count
+        self._device_count = self.opened.replies.method.device_count
         self._models_before = dict(self.models)
 
     def send(self, actions: Iterable[Action]) -> list[Process]:

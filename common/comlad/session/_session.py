@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from comlad.audit import CommittedStates
-from comlad.coordinator import Coordinator
+from comlad.coordinator import Coordinator, Membership
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
 from comlad.method import Extras, Method
@@ -41,6 +41,7 @@ from comlad.runs import (
     SiteEvaluation,
     SiteReport,
     Totals,
+    describe_membership_change,
     finite,
     measure_replies,
     site_metrics,
@@ -154,7 +155,10 @@ class Session:
         else:
             self.state = snapshot.server_state(self.method)
             self.totals = snapshot.totals()
-            self.coordinator = job.coordinator(snapshot.samples(), snapshot.absent())
+            added = range(self.totals.devices, self.method.device_count)
+            self.coordinator = job.coordinator(snapshot.samples(), snapshot.absent().union(added))
+            if self.totals.id_count is not None or added:
+                self.totals.set_membership(Membership.of(self.coordinator.devices))
             saved = snapshot.hook_states()
             self.hooks = job.hooks(self.coordinator, self.state, saved)
             self._initial_metrics: Metrics = snapshot.summary["initial"]
@@ -162,7 +166,7 @@ class Session:
 
         self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
         self._evaluation_warnings: Sequence[str] = ()
-        absent = () if snapshot is None else snapshot.absent()
+        absent = () if snapshot is None else snapshot.absent().union(added)
         samples = self.coordinator.roster.samples
         # The states after the last calls of `new_record` and of `add`. They differ while a record
         # waits for its evaluation.
@@ -198,6 +202,24 @@ class Session:
     def recorded_state(self) -> ServerState:
         """The state after the last recorded round, which the summary describes."""
         return self._recorded.state
+
+    def membership_notices(self) -> list[str]:
+        """Describe a change of membership that takes effect in the next round, for the log."""
+        changes = self.totals.membership_changes
+        if not changes or changes[-1]["round"] != self.state.round:
+            return []
+        devices = self.coordinator.devices
+        remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
+        notices = [f"{describe_membership_change(changes[-1])}; {remaining}"]
+
+        earlier_count = devices.member_count - len(changes[-1]["added"])
+        earlier_count += len(changes[-1]["retired"])
+        if devices.quorum == earlier_count < devices.participants:
+            notices.append(
+                f"[devices] quorum = {devices.quorum} no longer requires every device; to require "
+                f"all, set it to {devices.participants}"
+            )
+        return notices
 
     def replace_job(self, job: Job) -> None:
         """Evaluate the initial model with this job, and use the job from now on.
@@ -295,7 +317,7 @@ class Session:
         devices = self.coordinator.devices
         state = self.recorded_state
         sites = self._site_evaluation(
-            state.round, reports, asked=range(devices.count), missing=missing, f=devices.tolerated
+            state.round, reports, asked=devices.members, missing=missing, f=devices.tolerated
         )
         self.totals.add_reports(state.round, reports, sites.combined())
         selection = self._selection.after_site_evaluation(state, sites)

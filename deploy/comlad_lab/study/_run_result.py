@@ -355,7 +355,7 @@ def result_key(
         content["report"] = True
     if data is not None:
         content["data"] = data
-    data_files = _data_files(tables["problem"], data, experiment.devices.count)
+    data_files = _data_files(tables["problem"], data, experiment.devices.members)
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
 
@@ -375,7 +375,7 @@ def _script_files(devices: Devices) -> list[Path]:
     return sorted(files)
 
 
-def _data_files(problem: Mapping[str, Any], data: str | None, device_count: int) -> list[Path]:
+def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[int]) -> list[Path]:
     """The data files that a run reads, on the server and on all devices."""
     sources = []
     for key in ("data", "test", "arrays", "initial"):
@@ -388,7 +388,7 @@ def _data_files(problem: Mapping[str, Any], data: str | None, device_count: int)
     files: list[Path] = []
     for source in sources:
         if DEVICE_ID in source:
-            for device in range(device_count):
+            for device in devices:
                 files += source_files(source.replace(DEVICE_ID, str(device)))
         else:
             files += source_files(source)

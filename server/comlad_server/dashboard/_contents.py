@@ -5,7 +5,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import groupby
+from itertools import groupby, zip_longest
 from pathlib import Path
 from statistics import median
 from string import Template
@@ -223,7 +223,7 @@ def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:
     if distances := [measures["distance"] for measures in rounds if "distance" in measures]:
         means["distance"] = _mean_distances(distances)
     if seconds := [measures["seconds"] for measures in rounds if "seconds" in measures]:
-        means["seconds"] = [_mean(of_device) for of_device in zip(*seconds, strict=False)]
+        means["seconds"] = [_mean(of_device) for of_device in zip_longest(*seconds)]
     return means
 
 
@@ -247,7 +247,7 @@ def _mean_distances(rounds: Sequence[Sequence[float | None]]) -> list[float | No
     typical = sum(medians) / len(medians)
 
     means = []
-    for distances in zip(*rounds, strict=True):
+    for distances in zip_longest(*rounds):  # earlier rounds lack added devices
         typical_when_present = _mean(
             round_median
             for round_median, distance in zip(medians, distances, strict=True)

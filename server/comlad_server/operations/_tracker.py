@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from comlad.coordinator import Membership
 from comlad.experiment import Experiment
 from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, Totals, printable
 from comlad_server._events import Event, format_devices
@@ -47,6 +48,7 @@ class StatusTracker:
         self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
         if resumed is not None:
             self._totals = resumed.snapshot.totals()
+            self._totals.set_membership(Membership.of(experiment.devices))
             self._faults["stranger"] = resumed.totals.get("strangers", 0)
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}

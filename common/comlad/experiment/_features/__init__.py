@@ -11,6 +11,7 @@ from comlad.experiment._features.backdoors import Backdoors
 from comlad.experiment._features.device_data import DeviceData
 from comlad.experiment._features.evaluation_only import EvaluationOnly
 from comlad.experiment._features.local_training import LocalSteps, sends_model_changes
+from comlad.experiment._features.membership import ChangingMembership
 from comlad.experiment._features.privacy import DifferentialPrivacy
 from comlad.experiment._features.scripts import TrainingScripts
 from comlad.experiment._features.weights import SampleWeights
@@ -26,6 +27,7 @@ def features_of(experiment: Experiment) -> list[type[Feature]]:
         DeviceData: is_on_devices(experiment.problem),
         SampleWeights: weights_by_samples(experiment.problem),
         TrainingScripts: experiment.uses_scripts,
+        ChangingMembership: experiment.has_site_data,
         Backdoors: experiment.trigger is not None,
         EvaluationOnly: experiment.rounds == 0,
     }

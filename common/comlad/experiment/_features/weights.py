@@ -19,7 +19,7 @@ class SampleWeights(Feature):
         devices = self.experiment.devices
         f = devices.tolerated_per_round
         has_default_cap = self.experiment.weighting({}).has_default_cap
-        if not has_default_cap or not f or devices.aggregated == devices.count:
+        if not has_default_cap or not f or devices.aggregated == devices.member_count:
             return []
         shares = min(3 * f + 1, devices.participants)
         return [
@@ -30,8 +30,10 @@ class SampleWeights(Feature):
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
         weighting = self.experiment.weighting(samples)
         aggregation = self.experiment.aggregator
+        devices = self.experiment.devices
+        members = [device for device in weighting.weights if devices.is_member(device)]
         weights = {
-            "by_device": {str(device): weight for device, weight in weighting.weights.items()},
+            "by_device": {str(device): weighting.weights[device] for device in members},
             "tolerated": weighting.byzantine_weight(),
             "unprotected": weighting.unprotected(aggregation),
             "overstated": sorted(weighting.overstated),
@@ -46,4 +48,5 @@ def sample_counts(run: LoadedRun) -> dict[int, int]:
     if not weights_by_samples(run.experiment.problem):
         return {}
     sizes = run.all_data.train.get("sizes", ())
-    return {device: int(size) for device, size in enumerate(sizes)}
+    devices = run.experiment.devices
+    return {device: int(size) for device, size in enumerate(sizes) if devices.is_member(device)}
