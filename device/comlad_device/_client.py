@@ -121,6 +121,7 @@ class Client:
         script: The training script that computes the updates and receives the final model.
         start_script: Ends `script`, if any, and returns a fresh one. It is called when a run needs
             a script, and when the script is outdated. None if this process cannot start scripts.
+        keeps_running: `run` will be called again, and may then join an extension of the same run.
     """
 
     server: str
@@ -142,6 +143,8 @@ class Client:
     final: FinalModelRequest | None = None
     script: ScriptProcess | None = None
     start_script: Callable[[], ScriptProcess] | None = None
+    keeps_running: bool = False
+
     has_joined: bool = False  # true once a server has admitted the devices, until `reset`
     _last_run: pb.FinishedRun | None = None  # the last run that these devices saw to its end
 
@@ -549,10 +552,10 @@ class Client:
             self._history = self._files.load()
 
     def _release_states(self) -> None:
-        """Free the disk after the run, except for a script's state, which an extension needs."""
+        """Free the disk after the run, except for states that an extension may need."""
         if self._files is None:
             return
-        if self.script is not None:
+        if self.script is not None or self.keeps_running:
             self._files.mark_finished(self._history)
         elif self.state == "auto":
             self._files.delete()

@@ -261,6 +261,7 @@ def honest_client(options: Namespace) -> "Client":
         keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
         connect_timeout_s=options.connect_timeout,
         connector=connector,
+        keeps_running=options.keep_running,
         code=tuple(options.code),
         data=options.data,
         state=_directory(options.state),
@@ -321,7 +322,7 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         return_freed_memory()
         keep_freed_memory()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_run_until_signal(client, scripts, keeps_running=options.keep_running))
+            runner.run(_run_until_signal(client, scripts))
     except KeyboardInterrupt:
         sys.exit(_INTERRUPTED)
     except Exception as error:
@@ -380,9 +381,7 @@ def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
             setattr(options, name, Path(value) if name == "keys" else value)
 
 
-async def _run_until_signal(
-    client: "Client", scripts: ScriptLauncher, *, keeps_running: bool
-) -> None:
+async def _run_until_signal(client: "Client", scripts: ScriptLauncher) -> None:
     from comlad_device._participation import join_one_run, keep_running
 
     def stop(_: object) -> None:
@@ -392,7 +391,7 @@ async def _run_until_signal(
             script.terminate()
         os._exit(_INTERRUPTED)
 
-    take_part = keep_running if keeps_running else join_one_run
+    take_part = keep_running if client.keeps_running else join_one_run
     with exit_in_time(_INTERRUPTED, stop=stop), handle_signals():
         tasks = []
         if client.keys:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -12,6 +13,7 @@ from comlad.coordinator._start import StartPolicy
 from comlad.coordinator._stragglers import DelayAccount
 from comlad.wire import parse_ready
 from comlad_device.script import ScriptProcess
+from comlad_device.script._facts import FactReader
 
 _Patch = AbstractContextManager[object]
 
@@ -90,6 +92,28 @@ def _state_not_restored() -> _Patch:
     return patch.object(ScriptProcess, "_restore_state", lambda _: None)
 
 
+def _result_of_older_settings() -> _Patch:
+    """A device resends its script's cached result, although [script] has changed."""
+    return patch.object(
+        ScriptProcess, "update_facts", lambda script, facts: setattr(script, "_facts", facts)
+    )
+
+
+def _outdated_script_continues() -> _Patch:
+    return patch.object(FactReader, "outdated_reason", lambda _: None)
+
+
+def _script_enters_next_run() -> _Patch:
+    """A device recognizes its script's run by the settings, and ignores the id."""
+    original = ScriptProcess.welcome
+
+    def welcome(script: ScriptProcess, stage: Any, device: int, key: bytes, facts: Any) -> None:
+        first_id = (script._welcome or {}).get("run_id", facts.id)
+        original(script, stage, device, key, replace(facts, id=first_id))
+
+    return patch.object(ScriptProcess, "welcome", welcome)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -102,4 +126,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "endless-final-wait": _endless_final_wait,
     "slow-site-dropped": _slow_site_dropped,
     "state-not-restored": _state_not_restored,
+    "result-of-older-settings": _result_of_older_settings,
+    "outdated-script-continues": _outdated_script_continues,
+    "script-enters-next-run": _script_enters_next_run,
 }

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
+from comlad.method import ScriptSettings
 from simulator.machine import now
 from simulator.network import TIMEOUT_S
 from simulator.oracles import Oracles
@@ -153,6 +154,31 @@ async def _terminate_server(world: World) -> None:
     await asyncio.sleep(10)
 
 
+async def _change_settings(world: World) -> None:
+    """Stop or kill the server, and resume its run with a different [script] table."""
+    if not world.oracles.scenario.uses_scripts:
+        return
+    shift = world.rng.randint(1, 3)
+    world.log(f"set script.shift = {shift} for the next start of the server")
+    world.server.change_experiment(script=ScriptSettings.from_table({"shift": shift}))
+    await world.rng.choice([_crash_server, _terminate_server])(world)
+
+
+async def _replace_run(world: World) -> None:
+    """Kill the server, and start the same experiment as a new run in a different directory."""
+    server = world.server
+    # A new run waits for all devices, so a banned device that has exited would block it.
+    if not server.process.is_alive or "audit" in world.oracles.scenario.tables:
+        return
+    name = f"run from {now()}"
+    seconds = min(world.draw_seconds(), 5.0)
+    world.log(f"replace the server's run in {seconds} s")
+    server.crash(seconds)
+    server.directory = server.directory.with_name(name)
+    server.change_experiment(name=name)
+    await asyncio.sleep(seconds + 5)  # devices may have to start their scripts again
+
+
 async def _duplicate_ids(world: World) -> None:
     """Start a second process for a site, which takes over if the first one disconnects."""
     device = world.rng.choice(world.devices)
@@ -180,5 +206,7 @@ _FAULTS = [
     _crash_server,
     _crash_server,
     _terminate_server,
+    _change_settings,
+    _replace_run,
     _duplicate_ids,
 ]

@@ -9,6 +9,7 @@ open after the last fault was repaired and the honest sites had time to reconnec
 """
 
 import asyncio
+import json
 import math
 import traceback
 from collections import defaultdict
@@ -25,10 +26,13 @@ import numpy as np
 from comlad.coordinator import Coordinator, Devices, ReplyStatus, Tally
 from comlad.errors import RoundError
 from comlad.estimators import Vector
+from comlad.experiment import Experiment
 from comlad.rounds import Replies
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_device.script import ScriptError
+from comlad_server.run_file import RUN_FILE
 from simulator.machine import is_alive, now
+from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
 from simulator.site_states import StateOracle
 from simulator.trace import Trace
@@ -61,12 +65,14 @@ class Oracles:
     Attributes:
         verdict: Completes with the first violation, or with None once the run is over.
         states: Checks the states of the scripts.
+        facts: Checks what the scripts know about their run.
     """
 
     def __init__(self, scenario: Scenario, devices: Devices, trace: Trace) -> None:
         self.scenario = scenario
         self.verdict: asyncio.Future[str | None] = asyncio.Future()
         self.states = StateOracle(partial(self._violate, "site state"))
+        self.facts = FactsOracle(partial(self._violate, "run facts"))
         self._devices = devices
         self._trace = trace
         self._attackers = scenario.attackers
@@ -89,6 +95,7 @@ class Oracles:
 
         # The current server process.
         self._directory = Path()
+        self._experiment: Experiment | None = None
         self._started_at = 0.0
         self._progressed_at = 0.0
         self._round: _Round | None = None  # the latest one
@@ -120,7 +127,10 @@ class Oracles:
     def crashed(self, name: str, error: BaseException) -> None:
         self._violate("crash", f"{name}: {''.join(traceback.format_exception(error))}")
 
-    def server_started(self, directory: Path) -> None:
+    def server_started(self, directory: Path, experiment: Experiment) -> None:
+        if not directory.exists():  # a new run, which knows nothing about the attackers
+            self._exposed.clear()
+        self._experiment = experiment
         self._directory = directory
         self._started_at = now()
         self._progressed_at = now()
@@ -141,6 +151,8 @@ class Oracles:
         elif kind == "lost_state" and self.scenario.uses_scripts:
             if event["device"] in self._honest:
                 self.states.reported_lost(event["device"])
+        elif kind == "listening":
+            self._read_facts()
         elif kind == "warning":
             self._warnings.append(event["reason"])
         elif kind in ("started", "delivering", "checkpoint"):
@@ -197,6 +209,12 @@ class Oracles:
                 stack.enter_context(patch.object(owner, name, method))
             yield
 
+    def _read_facts(self) -> None:
+        assert self._experiment is not None
+        run_id = json.loads((self._directory / RUN_FILE).read_bytes())["run_id"]
+        shift = self._experiment.script.to_table().get("shift", 0)
+        self.facts.server_listens(self._experiment.name, Facts(run_id, shift))
+
     # The observers get a method's result, followed by its positional arguments.
 
     def _opened(self, opened: OpenRound, session: Session, *_: Any) -> None:
@@ -220,6 +238,7 @@ class Oracles:
         for position, (device, values, _) in enumerate(replies):
             if position not in errors and device in self._honest:
                 self._round.replies[device] = bytes(values)
+                self.facts.accepted(device, bytes(values))
                 self._round.honest_replied_at = now()
 
     def _handled(self, _: Any, coordinator: Coordinator, *__: Any) -> None:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -21,23 +21,26 @@ import numpy as np
 
 from comlad.attacks import ATTACKS
 from comlad.errors import RoundError
-from comlad.experiment import PreparedRun
+from comlad.experiment import PreparedRun, prepare
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates
 from comlad.runs import check_skipped_rounds
 from comlad_device._client import Client
 from comlad_device._diagnosis import Cause, Failure
 from comlad_device._downloads import FinalModelRequest
 from comlad_device._pacing import Slowdown
+from comlad_device._participation import keep_running
 from comlad_device._pending_reply import Computed
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError
-from comlad_device.script import ScriptError, ScriptProcess
+from comlad_device.script import RunFacts, ScriptError, ScriptLauncher, ScriptProcess
 from comlad_device.script._channel import Message
+from comlad_device.script._facts import FactReader, RunConfig
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from simulator.attackers import Attacker
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Connection, Link, Listener
 from simulator.oracles import Oracles
+from simulator.run_changes import Facts
 from simulator.scenario import Site
 from simulator.site_states import INITIAL_STATE, state_after
 from simulator.trace import Trace
@@ -124,6 +127,10 @@ class Server(Program):
     def has_checkpoint(self) -> bool:
         return any(self.directory.glob("checkpoints/round-*.npz"))
 
+    def change_experiment(self, **changes: Any) -> None:
+        """Edit the experiment file, which takes effect at the next start."""
+        self._prepared = prepare(replace(self._prepared.experiment, **changes))
+
     def terminate(self) -> None:
         """Send SIGTERM."""
         if not self._stop.done():
@@ -145,7 +152,7 @@ class Server(Program):
     async def _run(self) -> bool:
         self.listener = Listener(self.process)
         self._stop = asyncio.Future()
-        self._oracles.server_started(self.directory)
+        self._oracles.server_started(self.directory, self._prepared.experiment)
         options = ServerOptions(
             listen=_ADDRESS,
             out=self.directory,
@@ -215,6 +222,7 @@ class Device(Program):
         site = self.site
         scenario = self._oracles.scenario
         has_state = site.keeps_state or scenario.tables["estimator"]["kind"] != "plain"
+        scripts = _Launcher(site, self._oracles)
         client = _Client(
             server=_ADDRESS,
             devices=site.devices,
@@ -222,12 +230,13 @@ class Device(Program):
             connector=lambda *options: _Connector(*options, device=self),
             state=self.directory if has_state else None,
             final=FinalModelRequest() if site.wants_model else None,
-            script=_Script(site, scenario.dimension, self._oracles)
-            if scenario.uses_scripts
-            else None,
+            start_script=scripts.start if scenario.uses_scripts else None,
+            keeps_running=site.keeps_running,
         )
         client.device = self
         client.oracles = self._oracles
+        if site.keeps_running:
+            await keep_running(client, scripts)
         try:
             await client.run()
         except (ServerRefusedError, NoServerError, ScriptError) as error:
@@ -276,9 +285,25 @@ class _Client(Client):
                 continue
             update = bytes(payload.value_bytes)
             self.oracles.device_computed(device, update, model)
-            if isinstance(script := self.script, _Script) and self.device.site.keeps_state:
+            script = self.script
+            if not isinstance(script, _Script):
+                continue
+            self.oracles.facts.trained(device, update, script.known_facts)
+            if self.device.site.keeps_state:
                 self.oracles.states.trained(device, update, script.state_before, script.state)
         return computed
+
+
+class _Launcher(ScriptLauncher):
+    """Starts simulated scripts, which never fail and need no cleanup."""
+
+    def __init__(self, site: Site, oracles: Oracles) -> None:
+        super().__init__()
+        self._site = site
+        self._oracles = oracles
+
+    def start(self) -> ScriptProcess:
+        return _Script(self._site, self._oracles.scenario.dimension, self._oracles)
 
 
 class _Script(ScriptProcess):
@@ -303,12 +328,17 @@ class _Script(ScriptProcess):
     def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
         site = self._site
         if event == "welcome":
+            self._reader = FactReader(RunFacts(**fields["facts"]))
+            self.known_facts = Facts(self._reader.facts.id, RunConfig(self._reader)["shift"])
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
             self._answers.append(Message("ready", ready, [self.trained_from]))
         elif event == "restore":
             self.state = INITIAL_STATE if fields["initial"] else vectors[0].tobytes()
         elif event == "round":
+            self._reader.update(RunFacts(**fields["facts"]))
+            if not site.reads_early:
+                self.known_facts = self.known_facts._replace(shift=RunConfig(self._reader)["shift"])
             self._train(fields["number"], model=vectors[0], buffers=vectors[1])
         elif event == "final":
             if site.keeps_state and site.is_honest and is_alive():
@@ -325,9 +355,13 @@ class _Script(ScriptProcess):
             self._answers.append(Message("reply", {"metrics": {}}))
             return
 
-        drift = int.from_bytes(self.state[:4]) / 2**32
+        if reason := self._reader.outdated_reason():
+            self._answers.append(Message("outdated", {"reason": reason}))
+            return
+
+        drift = int.from_bytes(self.state[:4]) / 2**32 + self.known_facts.shift
         optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
-        reply = {"metrics": {}, "samples": site.samples}
+        reply = {"metrics": {}, "samples": site.samples, "seen_facts": dict(self._reader.seen)}
         self._answers.append(Message("reply", reply, [(model - optimum) / 2, buffers]))
         if site.keeps_state:
             self._answers.append(Message("snapshot", {}, [np.frombuffer(self.state, np.uint8)]))

@@ -24,6 +24,8 @@ class Site:
         samples: The count that its script claims.
         skips: The rounds in which its script calls `round.skip()`.
         keeps_state: Its script passes `state=`.
+        reads_early: Its script reads `run.config` only before its loop.
+        keeps_running: It runs with --keep-running.
     """
 
     devices: tuple[int, ...]
@@ -36,6 +38,8 @@ class Site:
     samples: int = 0
     skips: tuple[int, ...] = ()
     keeps_state: bool = False
+    reads_early: bool = False
+    keeps_running: bool = False
 
     @property
     def is_honest(self) -> bool:
@@ -158,6 +162,7 @@ def _draw_script_method(rng: Random) -> _Table:
     weights = rng.choice(["samples", "samples", "equal"])
     return {
         "preset": "fedavg",
+        "script": {"shift": 0},
         "problem": {"kind": "external", "initial": "initial.safetensors", "weights": weights},
         "estimator": {"kind": rng.choice(["plain", "plain", "ef21"])},
     }
@@ -223,4 +228,6 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         samples=samples,
         skips=skips,
         keeps_state=tables["problem"]["kind"] == "external" and rng.random() < 0.8,
+        reads_early=rng.random() < 0.4,
+        keeps_running=not is_attacker and rng.random() < 0.3,
     )

@@ -77,6 +77,7 @@ SETTINGS = {
     '[problem] kind = "external"': _SCRIPTS,
     "training scripts in separate device processes": _SCRIPTS,
     "training scripts in asynchronous rounds": "problem.kind=external devices.max_staleness=5",
+    "[script]": "script.epochs=2",
     "[devices] command": 'devices.command=["./train"]',
     "[local]": "local.steps=2",
     "an attack on the data or its gradients": "attack.kind=label-flip",
