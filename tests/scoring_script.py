@@ -1,6 +1,7 @@
 """A script with `evaluate=`: linear regression, in which every site has different true weights.
 
 With the argument "report", it measures the model itself instead, before and after it trains.
+Device 0 saves the best model as best-0.npz.
 """
 
 import sys
@@ -15,7 +16,7 @@ FEATURES = 32
 
 
 def new_model() -> Model:
-    return {"w": np.zeros(FEATURES), "running_mean": np.zeros(FEATURES)}
+    return {"w": np.zeros(FEATURES), "running_mean": np.zeros(FEATURES), "age": np.array(0)}
 
 
 def data_of(device: int) -> tuple[Any, Any]:
@@ -36,6 +37,7 @@ def train(model: Model, device: int) -> None:
     for _ in range(10):
         model["w"] -= 0.2 * features.T @ (features @ model["w"] - labels) / len(labels)
     model["running_mean"] += 0.5 * (features.mean(axis=0) - model["running_mean"])
+    model["age"] += 1
 
 
 def main(arguments: list[str]) -> None:
@@ -44,7 +46,8 @@ def main(arguments: list[str]) -> None:
     def evaluate(model: Model) -> dict[str, float]:
         error = error_of(model, run.device)
         model["running_mean"] += 1  # as BatchNorm does in training mode
-        return {"mse": error}
+        # The second metric makes the model after two rounds the best one.
+        return {"mse": error, "peaked": error + 1000 * abs(model["age"] - 2)}
 
     reports = "report" in arguments
     with comlad.join(model, evaluate=None if reports else evaluate) as run:
@@ -58,6 +61,8 @@ def main(arguments: list[str]) -> None:
 
         train(model, run.device)  # personal fine-tuning
         run.report({"mse": error_of(model, run.device)})
+        if run.device == 0 and run.load_best() is not None:
+            np.savez("best-0.npz", **model)
 
 
 if __name__ == "__main__":

@@ -14,10 +14,12 @@ from comlad.estimators import Vector
 from comlad.files import replacing
 from comlad.problems import PROBLEMS, Objective, Problem
 
-__all__ = ["EXPORTED", "write_model_directory", "write_network"]
+__all__ = ["BEST", "EXPORTED", "write_model_directory", "write_network"]
 
 # A run exports a Hugging Face model to this subdirectory, from which `from_pretrained` can load it.
 EXPORTED = "fine-tuned"
+# The subdirectory with the best model of a run.
+BEST = "best"
 
 
 def write_model_directory(

@@ -30,6 +30,7 @@ from comlad.experiment import (
     read_experiment_file,
     replaces_table,
 )
+from comlad.model_files import BEST
 from comlad.process.threads import restoring_torch_threads
 from comlad.results import data_frame
 from comlad.runs import RunReader, check_skipped_rounds, metrics_from_json
@@ -39,7 +40,6 @@ from comlad_lab.listing import REGISTRIES
 from comlad_lab.progress import progress as shown_progress
 from comlad_lab.run import Engine, RunSettings, ready_to_run, run_prepared
 from comlad_lab.text import describe_summary
-from comlad_server.output_directory import BEST
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
     from pandas import DataFrame

@@ -260,7 +260,7 @@ class Client:
             response = parse_response(await stream.read())
             event = response.WhichOneof("event")
             if event == "finished":  # the run ended without these devices
-                return response.finished.rounds
+                return self._conclude(response.finished)
             if event != "welcome":
                 reason = "the first message is not a Welcome"
                 raise MessageError(reason, key="event", code="unexpected")
@@ -307,10 +307,16 @@ class Client:
                     local = joined.group.method.local
                     await self._restore_final_state(stream, joined.group, event)
                     await self.final.receive(stream, event, joined.welcome, local)
-                case pb.Finished(rounds=count):
+                case pb.Finished():
                     await stream.finish()
-                    return count
+                    return self._conclude(event)
             del event  # the next model can reuse this one's memory
+
+    def _conclude(self, finished: pb.Finished) -> int:
+        """Handle the end of the run, and return its number of rounds."""
+        if self.final is not None:
+            self.final.conclude(finished)
+        return finished.rounds
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
         """Compute and send the reply to one round."""
@@ -528,6 +534,7 @@ class Client:
         """Discard everything that belongs to an earlier run."""
         logger.info("the server runs %r, with the id %s", run.run_name[:100], run.run_id)
         if self.final is not None:
+            self.final.check_run(run.run_id)
             self.final.reset()
         self._history = StateHistory()
         self._close_files()

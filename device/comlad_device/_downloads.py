@@ -1,4 +1,4 @@
-"""A device's downloads: the dataset, which is cached on disk, and the final model of a run.
+"""A device's downloads: the dataset, which is cached on disk, and the models of a finished run.
 
 A cache file is named after the dataset's SHA-256 and size. It contains the whole dataset, or the
 beginning of it after an interrupted download. Processes that download the same dataset write the
@@ -18,11 +18,12 @@ from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, MessageError
 from comlad.files import writing
-from comlad.method import LocalUpdate
-from comlad.model_files import EXPORTED, write_model_directory
+from comlad.method import LocalUpdate, Scripts
+from comlad.model_files import BEST, EXPORTED, write_model_directory
 from comlad.problems import Arrays
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, Welcome, decode_dataset, decode_final_model, encode_report
+from comlad_device._best_model import BestModelChoice, check_has_best, mark_pending, pending_run
 from comlad_device._pending_reply import send_heartbeats_until_done
 from comlad_device._rpc import TrainStream, fetch_dataset
 
@@ -203,7 +204,8 @@ def _new_run_directory(parent: Path, welcome: Welcome) -> Path:
 class FinalModelRequest:
     """A device process's request for the final model; `directory` is the value of --save.
 
-    With `is_per_run`, each model is saved in a new subdirectory.
+    The best model is downloaded too if there is a directory, or if the script asks for it. With
+    `is_per_run`, the models of each run are saved in a new subdirectory.
 
     Raises:
         ConfigError: The directory is not writable, or already contains a model.
@@ -213,10 +215,15 @@ class FinalModelRequest:
         self.directory = directory
         self._is_per_run = is_per_run
         self._report = b""
-        self._confirmed_offer: pb.FinalModel | None = None  # the offer that `_report` confirms
+        self._confirmed_offer: tuple[int, bytes] | None = None  # its rounds and SHA-256
         # The run's number of rounds. It is None until the final model has been received.
         self.rounds: int | None = None
         self._download = Datasets(label="final model")  # survives a reconnection
+        self._best_download = Datasets(label="best model")
+        self._saved_in: Path | None = None  # the directory with the latest final model
+        self._choice: BestModelChoice | None = None  # None unless the best model is wanted
+        # The run for which an earlier process saved the final model, but not yet the best one.
+        self._pending_run: str | None = None
         if directory is None:
             return
 
@@ -225,47 +232,74 @@ class FinalModelRequest:
             if not os.access(directory, os.W_OK):
                 raise PermissionError("permission denied")
 
-        existing = [name for name in (*_SAVED_FILES, EXPORTED) if (directory / name).exists()]
-        if existing and not is_per_run:
+        if is_per_run:
+            return
+        self._pending_run = pending_run(directory)
+        existing = [name for name in (*_SAVED_FILES, EXPORTED, BEST) if (directory / name).exists()]
+        if existing and self._pending_run is None:
             names = ", ".join(existing)
             message = f"{directory} already contains {names}; choose a different --save"
             raise ConfigError(message, key="--save", code="exists")
+
+    def check_run(self, run_id: str) -> None:
+        """Raise ConfigError if the directory contains the final model of a different run."""
+        if self._pending_run not in (None, run_id):
+            problem = f"{self.directory} already contains the model of a different run"
+            raise ConfigError(f"{problem}; choose a different --save", key="--save", code="exists")
 
     async def receive(
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
     ) -> None:
         """Download, save and evaluate the model once, and send the Report that confirms it."""
         # A restarted server may end with a different model after the same number of rounds.
-        if offer != self._confirmed_offer:
-            digest = DatasetDigest(offer.size, offer.sha256)
-            arrays = await self._download.get(stream.channel, stream.token, digest)
+        arrays = await _fetch_model(self._download, stream, offer)
+        if (offer.rounds, offer.sha256) != self._confirmed_offer:
             evaluation = asyncio.get_running_loop().run_in_executor(
-                None, self._save_and_evaluate, offer.rounds, arrays, welcome, local
+                None, self._save_and_evaluate, offer, arrays, welcome, local
             )
             await send_heartbeats_until_done(stream, evaluation)
             # Wait even if the stream has ended, so that the next stream can send the report.
             self._report = await evaluation
-            self._confirmed_offer = offer
+            self._confirmed_offer = (offer.rounds, offer.sha256)
         self.rounds = offer.rounds
+
+        script_wants_best = isinstance(local.evaluator, Scripts) and local.evaluator.want_best
+        if self.directory is not None or script_wants_best:
+            candidates = {offer.rounds: arrays}
+            self._choice = BestModelChoice(candidates, welcome, local, self._saved_in)
+            if offer.HasField("best"):
+                best = await _fetch_model(self._best_download, stream, offer.best)
+                candidates[offer.best.rounds] = best
         await stream.write([self._report])
+
+    def conclude(self, finished: pb.Finished) -> None:
+        """Save the model that the server has named as the best one, if it is wanted."""
+        if self._choice is not None:
+            has_best = finished.HasField("best_rounds")
+            self._choice.conclude(finished.best_rounds if has_best else None)
 
     def training_continues(self) -> None:
         """Record that the server has sent a round, so no model received earlier is final."""
         self.rounds = None
+        self._choice = None
 
     def reset(self) -> None:
         """Forget the last final model. The next run may end with exactly the same one."""
         self.rounds = None
         self._confirmed_offer = None
+        self._choice = None
+        self._saved_in = None
 
     def check_saved(self) -> None:
-        """Raise ConfigError if the run has ended before the model could be saved."""
+        """Raise ConfigError if the run has ended before the models could be saved."""
         if self.directory is not None and self.rounds is None:
             reason = "the run has ended, and the server no longer sends its final model"
             raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
+        if self._saved_in is not None:
+            check_has_best(self._saved_in)
 
     def _save_and_evaluate(
-        self, rounds: int, arrays: Arrays, welcome: Welcome, local: LocalUpdate
+        self, offer: pb.FinalModel, arrays: Arrays, welcome: Welcome, local: LocalUpdate
     ) -> bytes:
         """Return the encoded Report with each device's metrics of the final model."""
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
@@ -274,6 +308,9 @@ class FinalModelRequest:
             directory = self.directory
             if self._is_per_run:
                 directory = _new_run_directory(directory, welcome)
+            if offer.HasField("best"):
+                mark_pending(directory, welcome.run_id)
+            self._saved_in = directory
             write_model_directory(
                 directory,
                 welcome.problem,
@@ -288,4 +325,9 @@ class FinalModelRequest:
         if local.evaluator is not None:
             for device in welcome.devices:
                 metrics.append(local.evaluator.final_metrics(device, model, buffers))
-        return encode_report(rounds, metrics)
+        return encode_report(offer.rounds, metrics)
+
+
+async def _fetch_model(download: Datasets, stream: TrainStream, offer: pb.FinalModel) -> Arrays:
+    """The arrays of an offered model; they are downloaded only once."""
+    return await download.get(stream.channel, stream.token, DatasetDigest(offer.size, offer.sha256))

@@ -63,8 +63,9 @@ def main(arguments: list[str] | None = None) -> None:
         "--save",
         type=Path,
         metavar="DIR",
-        help="download the final model, and save it in this directory as the server does; "
-        "with --keep-running, in a new subdirectory for each run",
+        help="download the final model, and the best model if the run selects one, and save them "
+        "in this directory as the server does; with --keep-running, in a new subdirectory for each "
+        "run",
     )
     _add_privacy_options(parser)
     run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)

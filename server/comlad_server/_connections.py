@@ -448,7 +448,7 @@ class Connections:
     def is_stopped(self) -> bool:
         return self._stop_reason is not None
 
-    async def finish(self, rounds: int) -> None:
+    async def finish(self, rounds: int, best_rounds: int | None = None) -> None:
         """Send Finished and end all streams, except those that still need the final model."""
         later_devices = self.coordinator.absent()
         streams_to_notify = []
@@ -457,7 +457,7 @@ class Connections:
                 later_devices.extend(stream.devices)
             else:
                 streams_to_notify.append(stream)
-        self.unnotified.expect(later_devices, encode_finished(rounds))
+        self.unnotified.expect(later_devices, encode_finished(rounds, best_rounds))
         await self.unnotified.notify_and_wait(streams_to_notify)
 
     @property

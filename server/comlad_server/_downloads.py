@@ -21,7 +21,7 @@ from comlad_server._stream import Stream
 _SILENCE_S = 600.0
 _MAX_DOUBLINGS = 4
 # A device must pause between fetches once it has been sent more than `_FREE_COPIES` copies of its
-# dataset plus `_SPARE_BYTES`.
+# largest download plus `_SPARE_BYTES`.
 _FREE_COPIES = 4
 _SPARE_BYTES = 2**25
 # Every fetch is charged this much in addition, because the server encodes the dataset for it.
@@ -65,6 +65,7 @@ class Downloads:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._timeout_counts: Counter[int] = Counter()  # by device id
         self._fetched_bytes: Counter[int] = Counter()  # by device id
+        self._largest_bytes: dict[int, int] = {}  # by the first device id of a stream
         self._backoff = ExponentialBackoff[Hashable](_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         self._next_report: asyncio.TimerHandle | None = None
 
@@ -154,7 +155,9 @@ class Downloads:
 
         self._fetched_bytes.update(dict.fromkeys(stream.devices, _MIN_FETCH_BYTES))
         fetched = max(self._fetched_bytes[device] for device in stream.devices)
-        if fetched > _FREE_COPIES * size + _SPARE_BYTES:
+        largest = max(size, self._largest_bytes.get(stream.devices[0], 0))
+        self._largest_bytes[stream.devices[0]] = largest
+        if fetched > _FREE_COPIES * largest + _SPARE_BYTES:
             self._backoff.suspend(stream.devices, _now())
 
     def _schedule_report(self, seconds: float) -> None:

@@ -10,16 +10,17 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from comlad.coordinator import Coordinator, events
-from comlad.estimators import Vector
 from comlad.experiment import PreparedRun
+from comlad.method import TrainedModel
 from comlad.prediction import describe_model
 from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.rounds import LastAccepted
 from comlad.runs import SiteReport
-from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model, with_last_accepted
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model, encode_final_offer, with_last_accepted
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
 
@@ -30,8 +31,21 @@ _FINISH_PER_STREAM_S = 0.003
 _POLL_S = 0.05
 
 
+class _Download(NamedTuple):
+    offer: pb.FinalModel
+    dataset: EncodedDataset
+
+
+def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list[_Download]:
+    downloads = []
+    for rounds, model, buffers in models:
+        offer, dataset = encode_final_model(rounds, model, buffers, describe_model(prepared, model))
+        downloads.append(_Download(offer, dataset))
+    return downloads
+
+
 class FinalModelSender:
-    """The final model, for the device processes that ask for it."""
+    """The final model and the best earlier one, for the device processes that ask for it."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
@@ -39,34 +53,35 @@ class FinalModelSender:
         self._coordinator = coordinator
         self._last_accepted: Mapping[int, LastAccepted] | None = None
         self._rounds: int | None = None  # the number of rounds that produced the model
-        # Returns the announcement, the digest and the model. It is None until `publish`.
-        self._encode: Callable[[], tuple[bytes, DatasetDigest, EncodedDataset]] | None = None
+        # Returns the downloads, with the final model first. It is None until `publish`.
+        self._encode: Callable[[], list[_Download]] | None = None
 
     def publish(
         self,
         prepared: PreparedRun,
-        rounds: int,
-        model: Vector,
-        buffers: Vector,
+        final: TrainedModel,
+        best: TrainedModel | None,
         last_accepted: Mapping[int, LastAccepted] | None,
     ) -> None:
-        """Make the model available. It is encoded only if a process asks for it.
+        """Make the models available. They are encoded only if a process asks for them.
 
-        `last_accepted` tells scripts which of their states belongs to the model; None if unknown.
+        `last_accepted` tells scripts which of their states belongs to `final`; None if unknown.
         """
         self._last_accepted = last_accepted if prepared.experiment.uses_scripts else None
-        self._rounds = rounds
-        description = describe_model(prepared, model)
-        self._encode = cache(partial(encode_final_model, rounds, model, buffers, description))
+        self._rounds = final.rounds
+        models = [final]
+        if best is not None and best.rounds != final.rounds:
+            models.append(best)
+        self._encode = cache(partial(_encode_downloads, prepared, models))
 
     def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
-        """The model as a download; None unless the stream wants it and `sha256` matches."""
+        """A model as a download; None unless the stream wants it and `sha256` matches."""
         if not stream.wants_model or self._encode is None:
             return None
-        _, digest, dataset = self._encode()
-        if digest.sha256 != sha256:
-            return None
-        return digest, dataset
+        for offer, dataset in self._encode():
+            if offer.sha256 == sha256:
+                return DatasetDigest(offer.size, offer.sha256), dataset
+        return None
 
     def is_due(self, stream: Stream) -> bool:
         """Return True if the model is published, and this stream has yet to confirm it."""
@@ -77,7 +92,8 @@ class FinalModelSender:
         if not stream.wants_model or self._encode is None:
             return
         stream.drop_round()
-        announcement, _, _ = self._encode()
+        offers = [download.offer for download in self._encode()]
+        announcement = encode_final_offer(*offers)
         if self._last_accepted is not None:
             replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
             announcement = with_last_accepted(announcement, replies)
@@ -94,12 +110,12 @@ class FinalModelSender:
     def measure_progress(self, streams: Collection[Stream]) -> events.Measured:
         """Read the byte counts of the streams that have yet to confirm the model.
 
-        At most twice the model's size counts as progress, so a device cannot prolong the wait.
+        At most twice the models' size counts as progress, so a device cannot prolong the wait.
         """
         assert self._encode is not None
-        _, digest, _ = self._encode()
+        size = sum(download.offer.size for download in self._encode())
         transfers = {
-            stream.devices: events.Transfer(stream.transferred(), max_bytes=2 * digest.size)
+            stream.devices: events.Transfer(stream.transferred(), max_bytes=2 * size)
             for stream in streams
             if self.is_due(stream)
         }
@@ -120,10 +136,10 @@ class FinalModelSender:
         missing = self._coordinator.final_missing
         if self._encode is None or not (received or missing):
             return {}
-        _, digest, _ = self._encode()
+        final = self._encode()[0]
         return {
             "final_model": {
-                "bytes": digest.size,
+                "bytes": final.offer.size,
                 "received": sorted(received),
                 "missing": sorted(missing),
             }

@@ -13,6 +13,8 @@ from comlad.config import split_address
 from comlad.coordinator import events
 from comlad.errors import ConfigError
 from comlad.experiment import PreparedRun, with_earlier_scales
+from comlad.method import TrainedModel
+from comlad.model_files import BEST
 from comlad.problems import NO_BUFFERS
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import AcceptedConnections, CongestionControl
@@ -123,7 +125,7 @@ async def serve(
 
         if earlier_summary is not None:
             connections = _connections_for_finished_run(
-                prepared, options.out, earlier_summary["rounds"], operations.observe
+                prepared, options.out, earlier_summary, operations.observe
             )
             finished_run = RunInfo.from_table(earlier_summary) or RunInfo.new()
             TrainingService(prepared, connections, peers, finished_run.id).add_to(server)
@@ -179,7 +181,7 @@ def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _Earlier
 
 
 def _connections_for_finished_run(
-    prepared: PreparedRun, out: Path, rounds: int, observe: Observer
+    prepared: PreparedRun, out: Path, summary: dict[str, Any], observe: Observer
 ) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     devices = prepared.experiment.devices
@@ -189,16 +191,28 @@ def _connections_for_finished_run(
             connections.coordinator.handle(
                 events.Banned(finding.device, finding.description, finding.round)
             )
-    connections.unnotified.expect(devices.members, encode_finished(rounds))
+    rounds = summary["rounds"]
+    best_rounds = summary.get("best", {}).get("rounds")
+    connections.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
     connections.run_is_over = True
     connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final
 
-    with suppress(OSError, ValueError):  # devices are then only told that the run is over
-        model = np.load(out / "model.npy", mmap_mode="r")
-        path = out / "buffers.npy"
-        buffers = np.load(path) if path.exists() else NO_BUFFERS
-        connections.final.publish(prepared, rounds, model, buffers, last_accepted_in(out, rounds))
+    final = _saved_model(out, rounds)
+    best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)
+    if final is not None:  # otherwise, devices are only told that the run is over
+        connections.final.publish(prepared, final, best, last_accepted_in(out, rounds))
     return connections
+
+
+def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:
+    """The model in a directory of results; None if it cannot be read."""
+    try:
+        model = np.load(directory / "model.npy", mmap_mode="r")
+        path = directory / "buffers.npy"
+        buffers = np.load(path) if path.exists() else NO_BUFFERS
+    except (OSError, ValueError):
+        return None
+    return TrainedModel(rounds, model, buffers)
 
 
 async def _stay_for_absent_devices(

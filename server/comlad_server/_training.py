@@ -12,6 +12,7 @@ from comlad.coordinator import events
 from comlad.datasets import columns_without_scales
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, with_reported_scales
+from comlad.method import TrainedModel
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
@@ -94,7 +95,8 @@ class TrainingRun:
         connections.warn(warning for warning in warnings if warning not in already_logged)
 
         if session.failure is None or not session.is_resumable:
-            await connections.finish(session.state.round)
+            best_rounds = None if session.best is None else session.best.rounds
+            await connections.finish(session.state.round, best_rounds)
         else:
             connections.interrupt()
         if session.failure is not None:
@@ -289,15 +291,9 @@ class TrainingRun:
         session = self._session
         if session.failure is not None:
             return False
-        final = self.connections.final
         recorded = session.recorded_state
-        final.publish(
-            self._prepared,
-            rounds=session.state.round,
-            model=recorded.model,
-            buffers=recorded.buffers,
-            last_accepted=recorded.last_accepted,
-        )
+        final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
+        self.connections.final.publish(self._prepared, final, session.best, recorded.last_accepted)
         return bool(session.coordinator.final_missing)
 
     async def _deliver_final_model(self) -> None:

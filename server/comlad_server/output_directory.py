@@ -15,14 +15,13 @@ from comlad.experiment import (
     with_earlier_scales,
     write_experiment,
 )
-from comlad.model_files import EXPORTED
+from comlad.model_files import BEST, EXPORTED
 from comlad.problems import Pretrained
 from comlad.runs import read_summary
 from comlad_server.checkpoint_files import ROUND_PATTERN, list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
 
 # The directory of the best model.
-BEST = "best"
 # The files that a run writes when it ends.
 FINAL_FILES = (
     "summary.json",

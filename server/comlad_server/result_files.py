@@ -18,7 +18,7 @@ import tomli_w
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, PreparedRun, write_experiment
 from comlad.files import replacing, writing
-from comlad.model_files import EXPORTED, write_model_directory, write_network
+from comlad.model_files import BEST, EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.process.portability import lock
 from comlad.rounds import describe_build
@@ -33,7 +33,6 @@ from comlad_server.checkpoints import (
     remove_newer_checkpoints,
 )
 from comlad_server.output_directory import (
-    BEST,
     FINAL_FILES,
     SENT_ROUNDS,
     check_initial_model,

@@ -31,8 +31,10 @@ from comlad.method._local_update import (
     LocalResult,
     LocalUpdate,
     ScriptResult,
+    Scripts,
     ScriptUpdate,
     SiteEvaluator,
+    TrainedModel,
 )
 from comlad.method._method import (
     MASK_KEY_BYTES,
@@ -69,6 +71,7 @@ __all__ = [
     "ScriptResult",
     "ScriptSettings",
     "ScriptUpdate",
+    "Scripts",
     "SentModel",
     "ServerOptimizer",
     "SiteEvaluator",
@@ -76,6 +79,7 @@ __all__ = [
     "StateLayout",
     "Steps",
     "TaskBatch",
+    "TrainedModel",
     "add_change",
     "device_method",
     "is_finite",

@@ -260,10 +260,19 @@ class ScriptResult(NamedTuple):
     state: StateVectors = MappingProxyType({})
 
 
+class TrainedModel(NamedTuple):
+    """A global model that a run delivers to its devices."""
+
+    rounds: int  # the number of rounds that produced it
+    model: Vector
+    buffers: Vector
+
+
 class Script(Protocol):
     """A training script that runs concurrently with the caller."""
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
+    wants_best: bool  # true from the end of `finish` until `send_best`, if it has asked for that
     has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
 
     def lacks_state(self, state: StateVectors) -> bool:
@@ -293,6 +302,9 @@ class Script(Protocol):
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
         """Give the script the final model, and wait for its metrics."""
 
+    def send_best(self, best: TrainedModel | None) -> None:
+        """Give the script the best model, or None if there is none, if it waits for that."""
+
 
 class Scripts(dict[int, Script]):
     """Maps device ids to their scripts, and implements `SiteEvaluator` with their metrics."""
@@ -307,6 +319,15 @@ class Scripts(dict[int, Script]):
 
     def has_local_tensors(self, device: int) -> bool:
         return self[device].has_local_tensors
+
+    @property
+    def want_best(self) -> bool:
+        """True if a script waits for the best model."""
+        return any(script.wants_best for script in self.values())
+
+    def send_best(self, best: TrainedModel | None) -> None:
+        for script in self.values():
+            script.send_best(best)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -203,12 +203,13 @@ class SiteEvaluation(NamedTuple):
     f: int
 
     def combined(self) -> dict[str, float]:
-        """The combined value of each metric that enough devices have reported."""
+        """The combined value of each metric that enough devices have reported, local ones last."""
         by_name: dict[str, dict[int, float]] = defaultdict(dict)
         for device, metrics in self.reports.items():
             for name, value in metrics.items():
                 by_name[name][device] = value
-        means = {name: self.mean(by_name[name], self.expected) for name in sorted(by_name)}
+        names = sorted(by_name, key=lambda name: (name.startswith(LOCAL_PREFIX), name))
+        means = {name: self.mean(by_name[name], self.expected) for name in names}
         return {name: mean for name, mean in means.items() if mean is not None}
 
     def mean(self, values: Mapping[int, float], expected: Collection[int]) -> float | None:

@@ -2,9 +2,14 @@
 
 The monitored metric comes from the server's evaluation, or from a *site evaluation*, in which each
 device evaluates the model on its own data.
+
+Site evaluations are comparable only if they cover the same sites. An evaluation is *complete* if it
+lacks at most f of the sites that have scored any model, so f attackers alone cannot make it
+incomplete. If every round waits for all devices, an incomplete evaluation is ignored, and a
+complete one replaces a best model whose own evaluation has become incomplete.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from comlad.estimators import Vector
@@ -33,11 +38,28 @@ class _SavedBest(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """The state of model selection. Every change returns a new object."""
+    """The state of model selection. Every change returns a new object.
+
+    Attributes:
+        scorers: The devices that have scored any model, and still take part in the run.
+        ignored: The number of incomplete evaluations that were ignored.
+        last_absent: The scorers that the last of these evaluations lacked.
+    """
 
     settings: Evaluation
     best: Best | None = None
     evaluations_since_best: int = 0
+    scorers: frozenset[int] = frozenset()
+    ignored: int = 0
+    last_absent: frozenset[int] = frozenset()
+
+    @property
+    def site_metric(self) -> str | None:
+        """The name under which devices report the monitored metric; None if they do not."""
+        monitored = self.settings.monitored
+        if monitored is None or not monitored.startswith(SITE_PREFIX):
+            return None
+        return monitored.removeprefix(SITE_PREFIX)
 
     @property
     def should_stop(self) -> bool:
@@ -51,7 +73,7 @@ class Selection(NamedTuple):
             return self
         restored_round = rollback.restored
         if self.best.rounds > restored_round:
-            return Selection(self.settings)
+            return self._replace(best=None, evaluations_since_best=0)
         return self
 
     def after_server_evaluation(self, state: ServerState, metrics: Metrics) -> "Selection":
@@ -69,42 +91,58 @@ class Selection(NamedTuple):
         return self._consider(candidate)
 
     def after_site_evaluation(
-        self, state: ServerState | RoundPlan, sites: SiteEvaluation
+        self,
+        state: ServerState | RoundPlan,
+        sites: SiteEvaluation,
+        *,
+        departed: Collection[int] = (),
+        expects_all: bool = True,
+        is_final: bool = False,
     ) -> "Selection":
         """Consider a model that devices have evaluated.
 
-        Attackers can shift the trimmed mean of the reports to anywhere between the lowest and the
-        highest honest report. That range is often much wider than one round's progress. This method
-        therefore computes how much each device's metric has changed since the best model, and takes
-        the trimmed mean of these changes. The new model wins if it is better on all honest devices,
-        and loses if it is better on none.
+        Args:
+            state: The model.
+            sites: The devices' reports on it.
+            departed: The devices that no longer take part in the run.
+            expects_all: False if rounds leave out devices by design, so that few are complete.
+            is_final: True for the final model. It is saved anyway, so it has to be better to
+                replace the best model, even if more sites have scored it.
         """
-        monitored = self.settings.monitored
-        if monitored is None or not monitored.startswith(SITE_PREFIX):
+        candidate = self._site_candidate(state, sites)
+        if candidate is None:
             return self
-        name = monitored.removeprefix(SITE_PREFIX)
+
+        scorers = self.scorers.union(candidate.by_device).difference(departed)
+        selection = self._replace(scorers=scorers)
+        best = self.best
+        if best is None:
+            return selection._consider(candidate)
+
+        if expects_all:
+            absent = scorers.difference(candidate.by_device)
+            if len(absent) > sites.f:
+                return selection._replace(ignored=self.ignored + 1, last_absent=absent)
+            is_best_incomplete = len(scorers.difference(best.by_device)) > sites.f
+            if is_best_incomplete and not is_final:
+                return selection._replace(best=candidate, evaluations_since_best=0)
+
+        if best.rounds == state.round:  # a resumed run may evaluate a model again
+            return selection
+        return selection._consider(candidate, _paired_change(candidate, best, sites))
+
+    def _site_candidate(self, state: ServerState | RoundPlan, sites: SiteEvaluation) -> Best | None:
+        """The model with its score; None if too few devices have reported the monitored metric."""
+        name = self.site_metric
+        if name is None:
+            return None
         values = {
             device: metrics[name] for device, metrics in sites.reports.items() if name in metrics
         }
         trimmed_mean = sites.mean(values, expected=sites.expected)
-        if trimmed_mean is None:  # too few devices have reported
-            return self
-
-        best = self.best
-        change = None
-        if best is not None:
-            if best.rounds == state.round:  # a resumed run may evaluate a model again
-                return self
-            changes = {
-                device: values[device] - best.by_device[device]
-                for device in values
-                if device in best.by_device
-            }
-            # This is None if too few devices have evaluated both models. `_consider` then has to
-            # compare the two trimmed means, although attackers have more influence on them.
-            change = sites.mean(changes, expected=sites.expected & best.expected)
-
-        candidate = Best(
+        if trimmed_mean is None:
+            return None
+        return Best(
             rounds=state.round,
             value=trimmed_mean,
             model=state.model,
@@ -112,7 +150,6 @@ class Selection(NamedTuple):
             by_device=values,
             expected=sites.expected,
         )
-        return self._consider(candidate, change)
 
     def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
         """Keep the better model. By default, `change` is `candidate.value - best.value`."""
@@ -145,7 +182,14 @@ class Selection(NamedTuple):
             by_device=list(best.by_device.items()),
             expected=sorted(best.expected),
         )
-        values = {"goal": self._criterion, "stale": self.evaluations_since_best, "best": saved_best}
+        values = {
+            "goal": self._criterion,
+            "stale": self.evaluations_since_best,
+            "best": saved_best,
+            "scorers": sorted(self.scorers),
+            "ignored": self.ignored,
+            "last_absent": sorted(self.last_absent),
+        }
         return HookState(values, arrays={"model": best.model, "buffers": best.buffers})
 
     def restored(self, saved: HookState | None) -> "Selection":
@@ -161,7 +205,13 @@ class Selection(NamedTuple):
             by_device=dict(saved_best.by_device),
             expected=frozenset(saved_best.expected),
         )
-        return self._replace(best=best, evaluations_since_best=saved.values["stale"])
+        return self._replace(
+            best=best,
+            evaluations_since_best=saved.values["stale"],
+            scorers=frozenset(saved.values.get("scorers", best.by_device)),
+            ignored=saved.values.get("ignored", 0),
+            last_absent=frozenset(saved.values.get("last_absent", ())),
+        )
 
     @property
     def _criterion(self) -> list[object]:
@@ -170,3 +220,21 @@ class Selection(NamedTuple):
         `minimize` and `maximize` each hold the name of a metric, or None.
         """
         return [self.settings.minimize, self.settings.maximize, self.settings.samples]
+
+
+def _paired_change(candidate: Best, best: Best, sites: SiteEvaluation) -> float | None:
+    """The trimmed mean of the change of each device's metric since the best model.
+
+    Attackers can shift the trimmed mean of the reports to anywhere between the lowest and the
+    highest honest report. That range is often much wider than one round's progress. With changes,
+    the new model wins if it is better on all honest devices, and loses if it is better on none.
+
+    The result is None if too few devices have evaluated both models. The two trimmed means must
+    then be compared, although attackers have more influence on them.
+    """
+    changes = {
+        device: value - best.by_device[device]
+        for device, value in candidate.by_device.items()
+        if device in best.by_device
+    }
+    return sites.mean(changes, expected=candidate.expected & best.expected)

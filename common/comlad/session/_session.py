@@ -20,7 +20,7 @@ from comlad.audit import CommittedStates
 from comlad.coordinator import Coordinator, Membership
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
-from comlad.method import Extras, Method
+from comlad.method import Extras, Method, TrainedModel
 from comlad.network import Fleet
 from comlad.rounds import (
     DeviceGroup,
@@ -29,6 +29,7 @@ from comlad.rounds import (
     Plans,
     Replies,
     RoundHook,
+    RoundPlan,
     ServerState,
     close_round,
     plan_round,
@@ -44,11 +45,11 @@ from comlad.runs import (
     describe_membership_change,
     finite,
     measure_replies,
-    site_metrics,
 )
 from comlad.session._evaluation_only import judge_evaluation
 from comlad.session._rounds import ClosedRound, OpenRound
-from comlad.session._selection import Best, Selection
+from comlad.session._selection import Selection
+from comlad.session._selection_warnings import SelectionWarnings
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast
 
@@ -166,6 +167,7 @@ class Session:
 
         self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
         self._evaluation_warnings: Sequence[str] = ()
+        self._selection_warnings = SelectionWarnings()
         absent = () if snapshot is None else snapshot.absent().union(added)
         samples = self.coordinator.roster.samples
         # The states after the last calls of `new_record` and of `add`. They differ while a record
@@ -194,9 +196,10 @@ class Session:
         return self._selection.should_stop and self.state.round < self.rounds
 
     @property
-    def best(self) -> Best | None:
+    def best(self) -> TrainedModel | None:
         """The best model of the recorded rounds; None unless [evaluation] selects one."""
-        return self._recorded.selection.best
+        best = self._recorded.selection.best
+        return None if best is None else TrainedModel(best.rounds, best.model, best.buffers)
 
     @property
     def recorded_state(self) -> ServerState:
@@ -291,7 +294,8 @@ class Session:
         sites = None
         if opened.reports:
             sites = self._round_evaluation(opened)
-            self._selection = self._selection.after_site_evaluation(opened.plan, sites)
+            self._selection = self._select(opened.plan, sites)
+        self._check_selection(opened.plan.round, sites)
         return ClosedRound(
             opened,
             self.state,
@@ -320,7 +324,7 @@ class Session:
             state.round, reports, asked=devices.members, missing=missing, f=devices.tolerated
         )
         self.totals.add_reports(state.round, reports, sites.combined())
-        selection = self._selection.after_site_evaluation(state, sites)
+        selection = self._select(state, sites, is_final=True)
         self._recorded = self._recorded._replace(selection=selection)
 
         if self._job.needs_site_reports:
@@ -328,6 +332,24 @@ class Session:
             self._evaluation_warnings = verdict.warnings
             self.failure = verdict.failure
             self.is_resumable = verdict.failure is None  # devices would send the same reports again
+
+    def _select(
+        self, state: ServerState | RoundPlan, sites: SiteEvaluation, *, is_final: bool = False
+    ) -> Selection:
+        devices = self.coordinator.devices
+        return self._selection.after_site_evaluation(
+            state,
+            sites,
+            departed={*self.last_excluded, *devices.retired},
+            expects_all=devices.participants == devices.count and devices.grace_factor is None,
+            is_final=is_final,
+        )
+
+    def _check_selection(self, round: int, sites: SiteEvaluation | None) -> None:
+        if self._selection.site_metric is not None:
+            names = sites.combined() if sites else ()
+            is_due = self._job.evaluation.is_due(round, self._job.rounds)
+            self._selection_warnings.after_round(self._selection, names, is_due=is_due)
 
     def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
         """The devices' evaluation of the model that a round started from."""
@@ -524,14 +546,19 @@ class Session:
             summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
-        monitored = self._job.evaluation.monitored
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
-        elif self._stops_early:
+            return summary
+
+        if self._stops_early:
             summary["stopped_early"] = True
-        elif monitored and recorded.selection.best is None:
-            warning = _no_best_model_warning(monitored, totals)
-            summary["warnings"] = [*summary.get("warnings", ()), warning]
+        warnings = self._selection_warnings.at_end(
+            recorded.selection,
+            names=totals.sites.get("metrics", ()),
+            has_unscored_rounds=totals.rounds > 0 and self._selection.best is None,
+        )
+        if warnings:
+            summary["warnings"] = [*summary.get("warnings", ()), *warnings]
         return summary
 
     def _capture(
@@ -548,11 +575,3 @@ def _describe_skipped(totals: Totals) -> str:
         f"{totals.skipped} of {totals.rounds} rounds were skipped and left the model unchanged "
         '(see "skipped" in rounds.jsonl)'
     )
-
-
-def _no_best_model_warning(monitored: str, totals: Totals) -> str:
-    problem = f"there is no best model, because too few devices reported {monitored}"
-    reported = totals.sites.get("metrics")
-    if reported:
-        return f"{problem}; they reported {', '.join(site_metrics(reported))}"
-    return f"{problem}; use --report, or round.report() in a script"

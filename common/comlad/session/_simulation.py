@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from comlad.coordinator import Process, events
-from comlad.method import SentModel
+from comlad.method import Scripts, SentModel
 from comlad.rounds import Compute, FetchStates, Plans, RoundPlan, Work, process_groups
 from comlad.runs import ByteCount, Direction, Participation, RoundRecord, SiteReport
 from comlad.session._arrivals import ArrivalSource, RecordedArrivals
@@ -170,6 +170,8 @@ class Simulation:
             reports.update(process_reports)
         with_local_tensors = [device for device in reports if evaluator.has_local_tensors(device)]
         session.add_final_reports(reports, with_local_tensors=with_local_tensors)
+        if isinstance(evaluator, Scripts):
+            evaluator.send_best(session.best)
 
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""

@@ -110,18 +110,22 @@ def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
 
 def encode_final_model(
     rounds: int, model: Vector, buffers: Vector, description: Mapping[str, Any] | None
-) -> tuple[bytes, DatasetDigest, EncodedDataset]:
-    """Encode the final model for devices, which download it in the format of a dataset.
+) -> tuple[pb.FinalModel, EncodedDataset]:
+    """Encode the final or the best model for devices, which download it in the format of a dataset.
 
     Returns:
-        The serialized FinalModel message that announces the download, the digest of the download,
-            and the download itself.
+        The message that announces the download, and the download itself.
     """
     text = np.frombuffer(json.dumps(description).encode(), np.uint8)
     dataset = encode_dataset({"model": model, "buffers": buffers, "description": text})
     digest = dataset.digest()
-    final = pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256)
-    return pb.TrainResponse(final_model=final).SerializeToString(), digest, dataset
+    return pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256), dataset
+
+
+def encode_final_offer(final: pb.FinalModel, best: pb.FinalModel | None = None) -> bytes:
+    """Serialize the announcement of the final model, and of the best earlier model."""
+    offer = pb.FinalModel(rounds=final.rounds, size=final.size, sha256=final.sha256, best=best)
+    return pb.TrainResponse(final_model=offer).SerializeToString()
 
 
 def with_last_accepted(announcement: bytes, last_accepted: Sequence[LastAccepted]) -> bytes:

@@ -247,9 +247,10 @@ def encode_checkpoints(rounds: Iterable[int]) -> bytes:
     return pb.TrainResponse(checkpoints=checkpoints).SerializeToString()
 
 
-def encode_finished(rounds: int) -> bytes:
+def encode_finished(rounds: int, best_rounds: int | None = None) -> bytes:
     """Serialize the announcement that the run has ended after this many rounds."""
-    return pb.TrainResponse(finished=pb.Finished(rounds=rounds)).SerializeToString()
+    finished = pb.Finished(rounds=rounds, best_rounds=best_rounds)
+    return pb.TrainResponse(finished=finished).SerializeToString()
 
 
 def encode_rejection(round: int, slot: int | None, status: Status, reason: str) -> bytes:

@@ -9,7 +9,8 @@ exchange these messages, in order:
     device   round     the model and the buffers               (these two repeat)
     script   reply     metrics; the change of the model and the new buffers, unless skipped
     device   final     the final model and buffers
-    script   reply     metrics of the final model
+    script   reply     metrics of the final model; whether it wants the best model
+    device   best      the best model and buffers, if wanted; "no-best" if there is none
 
 A script with state sends a "snapshot" after each update. The device may send "restore" before a
 round or the final model; see `_snapshots.py`.

@@ -16,7 +16,7 @@ import numpy as np
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
-from comlad.method import ScriptResult, ScriptUpdate
+from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
@@ -82,6 +82,7 @@ class ScriptProcess:
         self.has_final_model = False  # true after `finish`, unless the script had left
         self.initial: Array | None = None  # the script's own weights, until the first round
         self.has_local_tensors = False  # known after `welcome`
+        self.wants_best = False  # true while the script waits in `run.load_best`
         self.evaluation_every = 1  # the rounds between two calls of the script's `evaluate`
         self._evaluates = False  # true if the script has passed `evaluate=`
         self._kill = os.kill
@@ -190,6 +191,7 @@ class ScriptProcess:
             if reply.event == "outdated":
                 raise OutdatedScriptError(reply.fields["reason"])
             self._seen_facts = reply.fields.get("seen_facts", {})
+            self.wants_best = reply.fields.get("wants_best", False)
             samples = reply.fields.get("samples", 0)
             self._result = ScriptResult(reply.fields["metrics"], samples, *reply.vectors)
             self._result = self._result._replace(state=state)
@@ -217,8 +219,19 @@ class ScriptProcess:
             raise UnconfirmedModelError(f"{problem}; start it again to receive the model")
         return metrics
 
+    def send_best(self, best: TrainedModel | None) -> None:
+        """Send the best model, or None if there is none, if the script waits for it."""
+        if not self.wants_best:
+            return
+        self.wants_best = False
+        if best is None:
+            self._send("no-best")
+        else:
+            self._send("best", best.model, best.buffers, rounds=best.rounds)
+
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
+        self.send_best(None)  # the server may have vanished before it named the best model
         self._raise_in_script("the run is over, but this device has not received the final model")
         if self._process is None:
             return

@@ -22,6 +22,11 @@ from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
 
+_NO_BEST_MODEL = (
+    "the server has sent no best model, so the model is unchanged; a run selects one only with "
+    "evaluation.minimize or evaluation.maximize"
+)
+
 
 def join(
     model: Any,
@@ -123,6 +128,7 @@ class Run:
         self._round: Round | None = None
         self._has_final_model = False
         self._is_in_with_block = False
+        self._is_over = False  # true once the metrics of the final model have been sent
 
         self._site = find_site(options)
         self._cleanup = ExitStack()
@@ -224,7 +230,32 @@ class Run:
         if not self._has_final_model:
             message = "run.report() needs the final model, which arrives when the loop ends"
             raise ComladError(f"{message} without a break; in the loop, use round.report()")
+        if self._is_over:
+            problem = "run.report() was called after the final metrics had been sent"
+            raise ComladError(f"{problem}; call it in the `with` block, before run.load_best()")
         self._scores.report(metrics)
+
+    def load_best(self) -> int | None:
+        """Load the run's best model, after the loop and before the `with` block ends.
+
+        This downloads the model, and waits until all sites have scored the final model. Local
+        tensors keep their latest values.
+
+        Returns:
+            The number of rounds that produced the best model. If there is none, the result is None,
+            and the model is unchanged.
+        """
+        if not self._has_final_model or self._is_over:
+            raise ComladError("call run.load_best() once, after the loop and in the `with` block")
+        self._is_over = True
+        self._site.send("reply", metrics=self._scores.take(), wants_best=True)
+
+        message = self._site.receive()
+        if message.event != "best":
+            logger.warning("comlad: device %d: %s", self.device, _NO_BEST_MODEL)
+            return None
+        self._load(*message.vectors)
+        return int(message.fields["rounds"])
 
     def __enter__(self) -> Self:
         self._is_in_with_block = True

@@ -1,5 +1,6 @@
 """The best model and early stopping."""
 
+import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -12,6 +13,7 @@ from comlad.errors import ConfigError
 from comlad.rounds import ServerState
 from comlad.runs import Evaluation, SiteEvaluation
 from comlad.session._selection import Selection
+from comlad.session._selection_warnings import SelectionWarnings
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]
@@ -38,6 +40,97 @@ def test_an_attacker_can_neither_force_nor_block_the_stop(attack: Attack) -> Non
 
     assert selection.best is not None
     assert (selection.best.rounds, t - 1) == (6, 9)
+
+
+def scored(history: list[dict[int, float]], f: int = 0, **options: Any) -> Selection:
+    """The selection after one evaluation for each entry, with a resume after each."""
+    settings = Evaluation(maximize="site_dice", patience=3)
+    selection = Selection(settings)
+    everyone = frozenset(device for values in history for device in values)
+    for t, values in enumerate(history):
+        reports = {device: {"dice": value} for device, value in values.items()}
+        sites = SiteEvaluation(reports, everyone, f)
+        selection = selection.after_site_evaluation(ServerState(t, MODEL), sites, **options)
+        saved = selection.state()
+        values_on_disk = json.loads(json.dumps(saved.values))
+        selection = Selection(settings).restored(saved._replace(values=values_on_disk))
+    return selection
+
+
+def best_round(selection: Selection) -> int | None:
+    return None if selection.best is None else selection.best.rounds
+
+
+def warnings_about(selection: Selection) -> str:
+    return "\n".join(SelectionWarnings().at_end(selection, ["dice"], has_unscored_rounds=False))
+
+
+@pytest.mark.parametrize("later", [0.99, 0.5], ids=["better", "worse"])
+def test_ignores_evaluations_after_a_site_has_left(later: float) -> None:
+    selection = scored([{0: 0.9, 1: 0.9, 2: 0.9}, *[{1: later, 2: later}] * 4])
+
+    assert best_round(selection) == 0
+    assert not selection.should_stop
+    assert "4 evaluations could neither" in warnings_about(selection)
+    assert "device 0" in warnings_about(selection)
+
+
+def test_continues_the_selection_when_the_site_returns_or_is_excluded() -> None:
+    history = [{0: 0.8, 1: 0.8}, {1: 0.99}]
+
+    assert best_round(scored([*history, {0: 0.9, 1: 0.9}])) == 2
+    assert best_round(scored([*history, {0: 0.7, 1: 0.7}])) == 0
+    assert best_round(scored(history, departed={0})) == 1
+
+
+def test_a_score_without_a_late_site_does_not_block_later_models() -> None:
+    history = [{1: 0.99}, {0: 0.8, 1: 0.8}]
+
+    assert best_round(scored(history)) == 1
+    assert warnings_about(scored(history)) == ""
+    # The final model is saved anyway, so the earlier one is kept, but not silently.
+    assert best_round(scored(history, is_final=True)) == 0
+    assert "covers 1 of the 2 sites" in warnings_about(scored(history, is_final=True))
+
+
+@pytest.mark.parametrize("attack_rounds", [{0}, {5}, {0, 2, 4}, {1, 3, 5}])
+def test_an_attacker_can_neither_freeze_nor_restart_the_selection(attack_rounds: set[int]) -> None:
+    history = [dict.fromkeys(range(4), -abs(t - 3.0)) for t in range(6)]
+    for t in attack_rounds:
+        history[t][4] = 1e9
+
+    selection = scored(history, f=1)
+
+    assert (best_round(selection), selection.evaluations_since_best) == (3, 2)
+
+
+def test_tolerated_absences_do_not_add_up() -> None:
+    history = [dict.fromkeys(range(7 - t), float(t)) for t in range(4)]
+
+    selection = scored(history, f=1)
+
+    assert best_round(selection) == 1
+    assert "covers 6 of the 7 sites" in warnings_about(selection)
+
+
+def test_compares_samples_of_the_sites_but_states_the_coverage() -> None:
+    selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
+
+    assert best_round(selection) == 1
+    assert "covers 2 of the 3 sites" in warnings_about(selection)
+
+
+def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    selection = Selection(Evaluation(maximize="site_dise", patience=3))
+    warnings = SelectionWarnings()
+
+    for _ in range(10):
+        warnings.after_round(selection, ["dice"], is_due=True)
+
+    (message,) = caplog.messages
+    assert "too few devices reported site_dise; they reported site_dice" in message
 
 
 def test_counts_evaluations_that_improve_too_little_or_are_not_finite() -> None:
@@ -69,6 +162,7 @@ def test_forgets_a_saved_model_that_a_different_metric_selected() -> None:
         ({"minimize": "a", "patience": 0}, "patience"),
         ({"minimize": "a", "maximize": "b"}, "maximize"),
         ({"minimize": "a", "min_delta": -1}, "min_delta"),
+        ({"maximize": "site_local/accuracy"}, "maximize"),
     ],
 )
 def test_refuses_invalid_settings(table: dict[str, Any], key: str) -> None:

@@ -1,0 +1,222 @@
+"""The reported score of a saved model equals an independent evaluation, and sites can save it."""
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import scoring_script
+import tomli_w
+from cluster import PATIENCE_S, read_rounds, run_comlad, summary_in
+from expected_errors import raises
+from loopback import loopback_server
+from safetensors.numpy import load_file
+
+import comlad
+from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment._presets import PRESETS
+from comlad_device import _downloads
+from comlad_device._client import Client
+from comlad_device._downloads import FinalModelRequest
+from comlad_lab.run import with_local_data
+
+pytestmark = pytest.mark.integration
+
+LOW_BANDWIDTH = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
+SETTINGS: dict[str, dict[str, Any]] = {
+    "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
+    "diloco": {"preset": {"kind": "diloco", "bits": 4}},
+    "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
+    "robust-low-bandwidth": {"preset": LOW_BANDWIDTH},
+}
+SITES = (0, 1)
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
+    rng = np.random.default_rng(0)
+    for name in (*SITES, "test"):  # so few and noisy samples that models overfit
+        labels = np.arange(30) % 2
+        features = rng.normal(0.3 * labels[:, None], 1, (len(labels), 20))
+        np.savez(f"own-{name}.npz", features=features, labels=labels)
+
+
+def test_covers_every_preset() -> None:
+    assert sorted(SETTINGS) == sorted(PRESETS.kinds())
+
+
+def with_scripts(*arguments: str, **tables: Any) -> dict[str, Any]:
+    return {
+        "name": "scores",
+        "rounds": 5,
+        "devices": {"count": 2, "command": ["python", scoring_script.__file__, *arguments]},
+        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "evaluation": {"minimize": "site_mse"},
+        **tables,
+    }
+
+
+def site_error(model: Any) -> float:
+    return float(np.mean([scoring_script.error_of(model, site) for site in SITES]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("preset", SETTINGS)
+def test_scripts_score_the_saved_models_even_after_a_resume(preset: str) -> None:
+    evaluation = {"minimize": "site_peaked", "every": 2}
+    experiment = with_scripts(evaluation=evaluation, **SETTINGS[preset])
+    options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
+
+    comlad.run(experiment, **options)
+    comlad.run(experiment | {"rounds": 6}, resume=True, **options)
+
+    summary = summary_in(Path("out"))
+    best = load_file("out/best/model.safetensors")
+    last = load_file("out/model.safetensors")
+    assert summary["best"]["rounds"] == 2
+    assert summary["best"]["value"] == pytest.approx(site_error(best), rel=1e-12)
+    assert summary["sites"]["metrics"]["mse"] == pytest.approx(site_error(last), rel=1e-12)
+    assert summary["sites"]["metrics"]["local/mse"] < site_error(last) / 2
+    assert ["mse" in line["sites"] for line in read_rounds(Path("out"))] == [True, False] * 3
+    np.testing.assert_equal(dict(np.load("best-0.npz")), best)
+    np.testing.assert_equal(dict(np.load("last-1.npz")), last)
+
+
+@pytest.mark.long
+def test_evaluate_changes_no_model_and_reports_of_own_weights_select_nothing() -> None:
+    def run(out: str, engine: str, *arguments: str) -> str:
+        evaluation = {"minimize": "site_mse", "patience": 5}
+        experiment = with_scripts(*arguments, preset=LOW_BANDWIDTH, evaluation=evaluation)
+        Path("scores.toml").write_text(tomli_w.dumps(experiment))
+        done = run_comlad("run", "scores.toml", "--engine", engine, "--out", out)
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    run("evaluated", "processes")
+    log = run("reported", "inprocess", "report")
+
+    evaluated = summary_in(Path("evaluated"))
+    reported = summary_in(Path("reported"))
+    best = load_file("evaluated/best/model.safetensors")
+    assert evaluated["model_sha256"] == reported["model_sha256"]
+    assert evaluated["best"]["value"] == pytest.approx(site_error(best), rel=1e-12)
+    np.testing.assert_equal(dict(np.load("best-0.npz")), best)
+    assert "best" not in reported
+    assert "on their own weights" in reported["warnings"][-1]
+    assert log.count("can neither select a best model nor stop early") == 1
+    assert log.count("is recorded as 'local/mse'") == len(SITES)
+
+
+def built_in(metric: str = "site_loss", **tables: Any) -> dict[str, Any]:
+    problem = {"kind": "softmax-regression", "data": "devices", "standardize": False, "classes": 2}
+    return {
+        "name": "scores",
+        "rounds": 12,
+        "devices": {"count": 2},
+        "problem": problem | {"test": os.path.abspath("own-test.npz")},
+        "local": {"steps": 3, "optimizer": {"kind": "sgd", "learning_rate": 0.25}},
+        "evaluation": {"minimize": metric},
+        **tables,
+    }
+
+
+def reporting(experiment: dict[str, Any]) -> PreparedRun:
+    prepared = prepare(read_experiment(experiment))
+    return with_local_data(prepared, os.path.abspath("own-{device}.npz"), report=True)
+
+
+def cross_entropy(directory: str, samples: Any) -> float:
+    """The loss of the weights in a directory's model.json."""
+    description = json.loads(Path(directory, "model.json").read_text())
+    logits = samples["features"] @ np.array(description["weights"]) + description["bias"]
+    own_logits = logits[np.arange(len(logits)), samples["labels"].astype(int)]
+    return float(np.mean(np.log(np.exp(logits).sum(axis=1)) - own_logits))
+
+
+@pytest.mark.parametrize("metric", ["site_loss", "held_out_loss"])
+@pytest.mark.parametrize("preset", SETTINGS)
+def test_built_in_problems_score_the_saved_models_even_after_a_resume(
+    preset: str, metric: str
+) -> None:
+    experiment = built_in(metric, **SETTINGS[preset])
+    test_sets = [np.load("own-test.npz")]
+    if metric == "site_loss":
+        test_sets = list(reporting(experiment).held_out_by_device.values())
+    options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
+    options |= {"data": "own-{device}.npz", "report": True}
+
+    comlad.run(experiment, **options)
+    result = comlad.run(experiment | {"rounds": 15}, resume=True, **options)
+
+    best = result.summary["best"]
+    for directory, reported in (("out/best", best["value"]), ("out", result.metrics[metric])):
+        losses = [cross_entropy(directory, samples) for samples in test_sets]
+        assert reported == pytest.approx(np.mean(losses), rel=1e-9)
+    assert 0 < best["rounds"] < 15
+
+
+def site(address: str, devices: tuple[int, ...], directory: str | None) -> Client:
+    final = FinalModelRequest(None if directory is None else Path(directory))
+    data = os.path.abspath("own-{device}.npz")
+    return Client(address, devices, data=data, reports=True, final=final)
+
+
+def assert_same_best(directory: str) -> None:
+    for name in ("model.npy", "model.json"):
+        assert Path(directory, "best", name).read_bytes() == Path("out/best", name).read_bytes()
+    assert not Path(directory, "best.pending").exists()
+
+
+@pytest.mark.parametrize(("rounds", "is_last_best"), [(1, True), (15, False)])
+def test_only_a_site_that_saves_downloads_the_best_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rounds: int, is_last_best: bool
+) -> None:
+    prepared = reporting(built_in(rounds=rounds, preset="fedavg"))
+    downloads: list[str] = []
+    fetch: Callable[..., Any] = _downloads.fetch_dataset  # type: ignore[attr-defined]
+
+    def recording(*arguments: Any) -> Any:
+        downloads.append(arguments[-1])
+        return fetch(*arguments)
+
+    monkeypatch.setattr(_downloads, "fetch_dataset", recording)
+
+    with loopback_server(prepared, tmp_path) as server:
+        clients = [site(server.address, (0,), "saved"), site(server.address, (1,), None)]
+        for run in [server.run(client) for client in clients]:
+            run.result(PATIENCE_S)
+        summary = server.finish()
+
+    assert (summary["best"]["rounds"] == rounds) is is_last_best
+    assert sorted(downloads) == ["best model", "final model", "final model"]
+    assert_same_best("saved")
+    with raises("exists", "--save"):
+        FinalModelRequest(Path("saved"))
+
+
+def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = reporting(built_in(preset=LOW_BANDWIDTH))
+    with loopback_server(prepared, tmp_path) as server, monkeypatch.context() as patch:
+        patch.setattr(FinalModelRequest, "conclude", lambda *_: None)  # as if it were killed
+        killed = site(server.address, SITES, "saved")
+        server.run(killed).result(PATIENCE_S)
+        server.finish()
+    assert killed.final is not None
+    with raises("unavailable", "--save"):
+        killed.final.check_saved()
+
+    with loopback_server(prepared, tmp_path / "other") as other, raises("exists", "--save"):
+        other.run(site(other.address, SITES, "saved")).result(PATIENCE_S)
+    with loopback_server(prepared, tmp_path, resume=True, stay_s=PATIENCE_S) as again:
+        again.run(site(again.address, SITES, "saved")).result(PATIENCE_S)
+        summary = again.finish()
+
+    assert summary["best"]["rounds"] < summary["rounds"]
+    assert_same_best("saved")
