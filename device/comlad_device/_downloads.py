@@ -251,8 +251,8 @@ class FinalModelRequest:
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
     ) -> None:
         """Download, save and evaluate the model once, and send the Report that confirms it."""
-        # A restarted server may end with a different model after the same number of rounds.
         arrays = await _fetch_model(self._download, stream, offer)
+        # A restarted server may end with a different model after the same number of rounds.
         if (offer.rounds, offer.sha256) != self._confirmed_offer:
             evaluation = asyncio.get_running_loop().run_in_executor(
                 None, self._save_and_evaluate, offer, arrays, welcome, local

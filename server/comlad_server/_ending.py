@@ -20,7 +20,13 @@ from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.rounds import LastAccepted
 from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DatasetDigest, EncodedDataset, encode_final_model, encode_final_offer, with_last_accepted
+from comlad.wire import (
+    DatasetDigest,
+    EncodedDataset,
+    encode_final_model,
+    encode_final_offer,
+    with_last_accepted,
+)
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
 

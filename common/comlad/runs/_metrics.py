@@ -77,7 +77,7 @@ class Evaluation(Validated):
         if self.minimize is not None and self.maximize is not None:
             raise invalid_value_error("maximize", self.maximize, "cannot be combined with minimize")
         for key, name in (("minimize", self.minimize), ("maximize", self.maximize)):
-            if name is not None and name.startswith(SITE_PREFIX + LOCAL_PREFIX):
+            if name is not None and is_local_metric(name):
                 problem = "cannot be a local metric, which does not describe the global model"
                 hint = "return the metric from comlad.join(model, evaluate=function)"
                 raise invalid_value_error(key, name, problem, hint)
@@ -227,6 +227,11 @@ class SiteEvaluation(NamedTuple):
             mean = trimmed_averages(rows, weights, self.f)["value"]
         assert isinstance(mean, float)
         return finite(mean)
+
+
+def is_local_metric(name: str) -> bool:
+    """Return True for a name such as "site_local/loss", which describes sites' own weights."""
+    return name.startswith(SITE_PREFIX + LOCAL_PREFIX)
 
 
 def site_metrics(combined: Mapping[str, float]) -> dict[str, float]:

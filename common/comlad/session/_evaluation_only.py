@@ -9,7 +9,8 @@ from comlad.errors import RoundError
 from comlad.runs import SiteEvaluation
 
 _HOW_TO_REPORT = (
-    "a script must call run.report() after its loop, and a device with --data needs --report; "
+    "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
+    "--report; "
     "if the devices need more time, raise [devices] final_wait_s"
 )
 

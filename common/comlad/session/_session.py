@@ -341,7 +341,7 @@ class Session:
             state,
             sites,
             departed={*self.last_excluded, *devices.retired},
-            expects_all=devices.participants == devices.count and devices.grace_factor is None,
+            expects_all=devices.per_round is None and devices.grace_factor is None,
             is_final=is_final,
         )
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import require
-from comlad.runs import BYTE_UNITS, SITE_PREFIX
+from comlad.runs import BYTE_UNITS, LOCAL_PREFIX, SITE_PREFIX
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Axis, TableOptions
 from comlad_lab.study._run_result import RunResult, measure
@@ -302,7 +302,8 @@ class Cells:
     def _is_higher_better(self, value: str) -> bool:
         if self.options.best is not None:
             return self.options.best == "largest"
-        return value.removeprefix(SITE_PREFIX) in (*SCORES, "saving")
+        name = value.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX)
+        return name in (*SCORES, "saving")
 
     def _choose_axes(self) -> tuple[list[str], str | None]:
         """The row axes and the column axis; the latter is None if each column shows a value."""

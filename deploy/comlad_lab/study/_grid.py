@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
+from comlad.runs import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
 
@@ -94,12 +95,13 @@ class StudyResults:
         """The metric that a table shows unless it names one.
 
         Accuracy is preferred over perplexity, and perplexity over loss. Metrics that the devices
-        report (site metrics) are used only if the server has measured none of these.
+        report (site metrics) are used only if the server has measured none of these, and local
+        metrics only if there is no other.
         """
         for name in ("accuracy", "perplexity", "loss", "site_accuracy", "site_loss"):
             if name in self.metrics:
                 return name
-        return self.metrics[0] if self.metrics else "loss"
+        return min(self.metrics, key=is_local_metric, default="loss")
 
     @property
     def seconds_name(self) -> str:

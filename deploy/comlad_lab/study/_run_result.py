@@ -35,6 +35,7 @@ from comlad.runs import (
     RunReader,
     Totals,
     finite,
+    is_local_metric,
     metrics_from_json,
     model_sha256,
     site_metrics,
@@ -464,6 +465,9 @@ class Evaluations:
         points = self._server_points
         if not points:
             points = [point for point in self._site_points.values() if point.rounds > 0]
+            # Local metrics may arrive in every round, which would leave gaps between the scores.
+            scored = [point for point in points if not all(map(is_local_metric, point.metrics))]
+            points = scored or points
 
         curve = []
         for point in (CurvePoint(rounds=0, metrics=initial), *points):

@@ -120,7 +120,7 @@ def _compute_or_raise(job: RunJob) -> RunResult:
 
     has_outcome = bool(result.metrics or result.failure)
     if prepared.experiment.uses_scripts and not has_outcome:
-        fix = "call round.report() in the script, or set problem.evaluate"
+        fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
         return RunResult(failure=f"the run has no metric to compare; {fix}")
 
     logged_by_runner = experiment_warnings(prepared.experiment)

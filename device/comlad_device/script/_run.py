@@ -109,7 +109,8 @@ class Run:
         id: The run's random id, as 32 hexadecimal digits. A resumed run keeps its id.
         config: The experiment's [script] table, as a read-only mapping.
         device: The id of this device, from 0 to `device_count` − 1.
-        seed: A 32-bit seed that depends on the experiment's seed and on the device.
+        seed: A 32-bit seed that depends on the experiment's seed and on the device. The server
+            knows it, so it must never determine the noise or the batches of private training.
     """
 
     def __init__(
@@ -265,6 +266,7 @@ class Run:
         self._close(error)
 
     def _close(self, error: BaseException | None) -> None:
+        self._is_over = True
         with self._cleanup:
             if self._has_final_model:
                 self._site.leave(error, "reply", metrics=self._scores.take())
