@@ -193,6 +193,7 @@ class Client:
 
             if not self.has_joined:
                 return rounds
+            assert self.run_id is not None
             self._last_run = pb.FinishedRun(run_id=self.run_id, rounds=rounds)
             if self.ledger is not None:
                 self.ledger.finish()

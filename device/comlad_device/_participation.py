@@ -12,6 +12,7 @@ import asyncio
 import logging
 import random
 from time import monotonic
+from typing import Any
 
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad_device._client import Client
@@ -82,7 +83,8 @@ async def _train(client: Client, scripts: ScriptLauncher) -> int:
     failure = asyncio.wrap_future(scripts.failure)
     work = asyncio.create_task(client.run())
     try:
-        await asyncio.wait([work, failure], return_when=asyncio.FIRST_COMPLETED)
+        endings: list[asyncio.Future[Any]] = [work, failure]
+        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         if failure.done():
             raise ScriptError(failure.result())
         return work.result()
