@@ -112,6 +112,20 @@ def test_evaluate_changes_no_model_and_reports_of_own_weights_select_nothing() -
     assert log.count("is recorded as 'local/mse'") == len(SITES)
 
 
+@pytest.mark.long
+def test_the_selection_continues_without_a_retired_site() -> None:
+    experiment = with_scripts(preset="fedavg", rounds=2)
+    options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
+    comlad.run(experiment, **options)
+    devices = experiment["devices"] | {"retired": [1]}
+
+    result = comlad.run(experiment | {"rounds": 4, "devices": devices}, resume=True, **options)
+
+    error = scoring_script.error_of(load_file("out/best/model.safetensors"), 0)
+    assert result.summary["best"]["rounds"] > 2
+    assert result.summary["best"]["value"] == pytest.approx(error, rel=1e-12)
+
+
 def built_in(metric: str = "site_loss", **tables: Any) -> dict[str, Any]:
     problem = {"kind": "softmax-regression", "data": "devices", "standardize": False, "classes": 2}
     return {

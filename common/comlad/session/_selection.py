@@ -115,6 +115,8 @@ class Selection(NamedTuple):
 
         scorers = self.scorers.union(candidate.by_device).difference(departed)
         selection = self._replace(scorers=scorers)
+        if scorers.isdisjoint(self.last_absent):  # the missing sites are no longer expected
+            selection = selection._replace(ignored=0, last_absent=frozenset())
         best = self.best
         if best is None:
             return selection._consider(candidate)

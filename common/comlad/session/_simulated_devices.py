@@ -143,6 +143,8 @@ class SimulatedDevices:
         local = self.group.method.local
         lost = []
         for device in self.group.devices:
+            if device in self.coordinator.devices.retired:  # it has no script
+                continue
             state = self.states.get(device, NO_STATE).estimator
             local.continue_from(device, state)
             if device in final.last_accepted and local.lacks_state(device, state):

@@ -83,6 +83,15 @@ def test_continues_the_selection_when_the_site_returns_or_is_excluded() -> None:
     assert best_round(scored(history, departed={0})) == 1
 
 
+def test_stops_warning_once_the_missing_site_is_retired() -> None:
+    selection = scored([{0: 0.8, 1: 0.8}, {1: 0.9}])
+    sites = SiteEvaluation({1: {"dice": 0.9}}, frozenset({1}), 0)
+
+    selection = selection.after_site_evaluation(ServerState(2, MODEL), sites, departed={0})
+
+    assert warnings_about(selection) == ""
+
+
 def test_a_score_without_a_late_site_does_not_block_later_models() -> None:
     history = [{1: 0.99}, {0: 0.8, 1: 0.8}]
 
