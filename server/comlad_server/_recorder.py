@@ -110,12 +110,19 @@ class Recorder:
     def is_run_over(self) -> bool:
         return self._session.is_over
 
+    @property
+    def _is_lagging(self) -> bool:
+        """True if devices no longer have their states after the last recorded round.
+
+        They keep the states of only the last two rounds, unless a checkpoint is announced. During a
+        long evaluation, the recorded rounds can lag further behind.
+        """
+        unrecorded_count = self._session.state.round - self._results.rounds
+        return unrecorded_count > 1
+
     def save_while_waiting(self) -> None:
         """Write a checkpoint if time alone has made one due."""
-        # Devices keep their states of only the last two rounds, unless a checkpoint is announced.
-        # During a long evaluation, the recorded rounds can lag further behind.
-        unrecorded_count = self._session.state.round - self._results.rounds
-        if unrecorded_count <= 1:
+        if not self._is_lagging:
             self._save_if_due()
 
     def save_after_resume(self) -> None:
@@ -124,7 +131,8 @@ class Recorder:
 
     def save_during_evaluation(self) -> None:
         """Checkpoint the recorded rounds now, in case the process is killed while evaluating."""
-        if self._evaluation_task is not None:
+        would_lose_states = self._is_lagging and self._session.method.state.needs_last_accepted
+        if self._evaluation_task is not None and not would_lose_states:
             self._save_if_due(at_the_end=True)
 
     async def save_last(self) -> None:

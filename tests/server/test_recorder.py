@@ -2,6 +2,7 @@ import asyncio
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
 from run_events import Event
 from samples import small
 
@@ -74,6 +75,32 @@ def test_writes_no_checkpoint_of_a_round_that_is_not_in_the_results(tmp_path: Pa
     asyncio.run(run_rounds(tmp_path, rounds=5, every=3, events=events, last_line_fails=True))
 
     assert saved_rounds(events) == [3]
+
+
+@pytest.mark.parametrize(("unrecorded", "saved"), [(1, [1]), (2, [])])
+def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
+    unrecorded: int, saved: list[int], tmp_path: Path
+) -> None:
+    prepared = small("rounds=100", "estimator.kind=momentum")
+    session = Session(prepared)
+    events: list[Event] = []
+
+    async def stop_during_an_evaluation(results: Results) -> None:
+        connections = Mock(totals=ServerTotals(5), observe=events.append)
+        checkpoints = Checkpoints(tmp_path, prepared, 50)
+        recorder = Recorder(session, results, checkpoints, connections, worker=Mock())
+        results.add_round(session.record(session.close_round(session.open_round())))
+        for _ in range(unrecorded):
+            session.close_round(session.open_round())
+        recorder._evaluation_task = Mock()
+        recorder.save_during_evaluation()
+        if recorder._save_task is not None:
+            await recorder._save_task
+
+    with Results(tmp_path, prepared.experiment) as results:
+        asyncio.run(stop_during_an_evaluation(results))
+
+    assert saved_rounds(events) == saved
 
 
 def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
