@@ -142,6 +142,40 @@ COMMANDS = (
         settings=None,
     ),
     Command(
+        "check",
+        "comlad_lab.check:check_script",
+        "find mistakes in a training script before it joins a run",
+        "Run a script that calls comlad.join for four rounds, without a server or a network. Print "
+        "its tensors, bytes per round and time per round. Check that it trains from the weights "
+        "that it receives, that frozen tensors stay unchanged, that its ranks agree, and that "
+        "state= restores it after a restart. Exits with status 1 if the script or a check fails.",
+        option(
+            "script",
+            "COMMAND",
+            "after --, the script, such as: -- python train.py (default: devices.command)",
+            nargs="*",
+        ),
+        option(
+            "--experiment",
+            "FILE",
+            "take run.config and the other settings from this file, and use its initial model if "
+            "that exists",
+            type=Path,
+        ),
+        repeated("--set", "TABLE.KEY=VALUE", "override a setting, such as script.epochs=2"),
+        option("--device", "ID", "the script's device ID (default: $COMLAD_DEVICE or 0)", type=int),
+        option(
+            "--devices",
+            "N",
+            "the script's run.device_count (default: from the experiment, or ID + 1)",
+            type=int,
+        ),
+        flag("--strict", "also exit with status 1 after a warning"),
+        flag("--verbose", "show the script's output"),
+        _JSON,
+        settings=None,
+    ),
+    Command(
         "predict",
         "comlad_lab.predict:predict_file",
         "apply a trained model to new samples",

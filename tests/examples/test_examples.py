@@ -158,3 +158,17 @@ def test_opacus_noise_and_batches_stay_secret_if_the_script_uses_the_seed(tmp_pa
 
     assert (noises[0] != noises[1]).all()
     assert batches[0] != batches[1]
+
+
+@pytest.mark.examples
+@pytest.mark.parametrize("name", NAMES)
+def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
+    shutil.copytree(EXAMPLES / name, tmp_path, dirs_exist_ok=True)
+    command = [str(Path(sys.executable).with_name("comlad")), "check", "--strict"]
+    command += ["--experiment=experiment.toml"]
+    if name == "resnet":
+        command += ["--", "python", "train.py", "--samples=500"]
+
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stdout + done.stderr

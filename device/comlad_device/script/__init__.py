@@ -8,8 +8,16 @@ Read `_run.py` first: it is the API that a script uses. `_process.py` is the dev
 `_channel.py` describes their messages.
 """
 
+from comlad_device.script._channel import Message
 from comlad_device.script._facts import RunFacts
 from comlad_device.script._initial import save_initial
+from comlad_device.script._inspection import (
+    FROZEN_LOGGER,
+    RANKS_LOGGER,
+    LoggedWarning,
+    TensorEntry,
+    TensorKind,
+)
 from comlad_device.script._launcher import ScriptLauncher
 from comlad_device.script._process import (
     OutdatedScriptError,
@@ -21,6 +29,10 @@ from comlad_device.script._process import (
 from comlad_device.script._run import Round, Run, join
 
 __all__ = [
+    "FROZEN_LOGGER",
+    "RANKS_LOGGER",
+    "LoggedWarning",
+    "Message",
     "OutdatedScriptError",
     "Round",
     "Run",
@@ -29,6 +41,8 @@ __all__ = [
     "ScriptError",
     "ScriptLauncher",
     "ScriptProcess",
+    "TensorEntry",
+    "TensorKind",
     "UnconfirmedModelError",
     "join",
     "save_initial",

@@ -21,6 +21,8 @@ third vector whenever the script is to evaluate it.
 Each round and the final model carry the current facts. A script that has trained with outdated
 facts sends "outdated" with a reason instead of its reply; see `_facts.py`.
 
+`comlad check` adds three messages, which `_inspection.py` describes.
+
 Either side may send "error" with a reason instead, and then closes the channel.
 """
 

@@ -4,12 +4,11 @@ The guards only read the model. Checks that must perturb it belong to `comlad ch
 """
 
 import sys
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from comlad.tensors import Array, Layout, is_half_precision, views
+from comlad.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors, plain_parts
 
@@ -23,49 +22,53 @@ _MIN_CHANGED_VALUES = 4
 _AUTOCAST_HINT = "keep the trainable parameters in float32, and compute under torch.autocast"
 
 
-class _Fingerprint(NamedTuple):
+class Fingerprint(NamedTuple):
+    """A short summary of a tensor that changes if its values do."""
+
     dtype: str
     sums: list[int]
 
 
 class Guards:
-    """Watches the rounds of one script. All ranks of a site must call its methods.
-
-    Attributes:
-        changed_frozen: The names of the frozen tensors that have changed since the first round.
-    """
+    """Watches the rounds of one script. All ranks of a site must call its methods."""
 
     def __init__(self, site: Site, layout: Layout) -> None:
         self._site = site
         self._layout = layout
-        self._fingerprints: dict[str, _Fingerprint] | None = None
+        self._fingerprints: dict[str, Fingerprint] | None = None
         self._has_checked_rounding = False
-        self.changed_frozen: list[str] = []
+        self._changed_frozen: list[str] = []
+
+    def unused_warning(self, tensors: ModelTensors) -> str | None:
+        """Warn if the server's model has tensors that this script never updates."""
+        shapes = {**self._layout.parameters, **self._layout.buffers}
+        never_updated = tensors.local | tensors.frozen
+        unused = {name: shape for name, shape in shapes.items() if name in never_updated}
+        if not unused:
+            return None
+        return (
+            f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
+            "local or frozen here, so this device never updates them; to save their bytes, create "
+            "the initial file with comlad.save_initial"
+        )
+
+    def initial_frozen_warning(self, tensors: ModelTensors) -> str | None:
+        """Warn if the frozen tensors of any rank differ from those of the initial model."""
+        checksums = self._site.exchange(tensors.frozen_checksum())
+        if self._layout.frozen is None or set(checksums) == {self._layout.frozen}:
+            return None
+        return (
+            "the frozen tensors differ from those of the initial model and are never sent; "
+            "load the same pretrained weights, or seed their initialization, on every device"
+        )
 
     def begin_round(self, tensors: ModelTensors) -> None:
         """Remember the frozen tensors, if this is the script's first round."""
         if self._fingerprints is None:
             self._fingerprints = self._frozen_fingerprints(tensors)
 
-    def warnings(self, tensors: ModelTensors, start: Array, change: Array) -> list[str]:
-        """Return the warnings about a finished round; only the leader receives any.
-
-        Args:
-            tensors: The trained model.
-            start: The flat weights at the start of the round.
-            change: `start` minus the trained weights.
-        """
-        changed = self._find_changed_frozen(tensors)
-        if not self._site.is_leader:
-            return []
-
-        warnings = list(self._update_warnings(tensors, start, change))
-        if changed:
-            warnings.append(describe_changed_frozen(changed))
-        return warnings
-
-    def _find_changed_frozen(self, tensors: ModelTensors) -> list[str]:
-        """The frozen tensors that have changed on any rank, and were not reported earlier."""
+    def frozen_warning(self, tensors: ModelTensors) -> str | None:
+        """Name the frozen tensors that have changed on any rank, and were not named earlier."""
         earlier = self._fingerprints or {}
         self._fingerprints = self._frozen_fingerprints(tensors)
         changed_here = []
@@ -76,32 +79,41 @@ class Guards:
                 changed_here.append(name)
 
         changed = sorted(set().union(*self._site.exchange(changed_here)))
-        self.changed_frozen += changed
-        return changed
+        self._changed_frozen += changed
+        return _describe_changed_frozen(changed) if changed else None
 
-    def _frozen_fingerprints(self, tensors: ModelTensors) -> dict[str, _Fingerprint]:
+    def _frozen_fingerprints(self, tensors: ModelTensors) -> dict[str, Fingerprint]:
         # A tensor that the server has is overwritten in every round, even if it is frozen here.
-        ignored = {*self._layout.parameters, *tensors.local, *self.changed_frozen}
+        ignored = {*self._layout.parameters, *tensors.local, *self._changed_frozen}
         ignored_ids = {id(tensor) for name, tensor in tensors.by_name.items() if name in ignored}
 
         fingerprints = {}
         for name, tensor in tensors.by_name.items():
             if name in tensors.frozen and id(tensor) not in ignored_ids:
                 ignored_ids.add(id(tensor))  # a tied tensor is reported under its first name
-                fingerprints[name] = _fingerprint(tensor)
+                fingerprints[name] = fingerprint(tensor)
         return fingerprints
 
-    def _update_warnings(self, tensors: ModelTensors, start: Array, change: Array) -> Iterator[str]:
+    def update_warning(self, tensors: ModelTensors, start: Array, change: Array) -> str | None:
+        """Warn if all or most values have not moved. Only the leader can tell.
+
+        Args:
+            tensors: The trained model.
+            start: The flat weights at the start of the round.
+            change: `start` minus the trained weights.
+        """
+        if not self._site.is_leader:
+            return None
+
         shapes = self._layout.parameters
         half_precision = {name for name in shapes if is_half_precision(tensors.by_name[name])}
         if not change.any():
             warning = "no parameter has changed; train the model that you passed to comlad.join"
             if half_precision:
                 warning += f". If you did, its 16-bit values lost every step; {_AUTOCAST_HINT}"
-            yield warning
-            return
+            return warning
         if self._has_checked_rounding or not half_precision:
-            return
+            return None
 
         # Later rounds are not checked, because a learning rate may decay to zero on purpose.
         self._has_checked_rounding = True
@@ -112,15 +124,15 @@ class Guards:
                 stuck_count += _count_stuck(starts[name], tensor_change)
 
         share = stuck_count / (stuck_count + np.count_nonzero(change))
-        if share > 0.5:
-            yield (
-                f"{share:.0%} of the trained values did not move, because the optimizer's steps "
-                f"are too small for 16-bit weights; {_AUTOCAST_HINT}"
-            )
+        if share <= 0.5:
+            return None
+        return (
+            f"{share:.0%} of the trained values did not move, because the optimizer's steps are "
+            f"too small for 16-bit weights; {_AUTOCAST_HINT}"
+        )
 
 
-def describe_changed_frozen(names: list[str]) -> str:
-    """The problem and the fix for frozen tensors that have changed."""
+def _describe_changed_frozen(names: list[str]) -> str:
     subject = f"the frozen tensor {names[0]!r} has changed, but is"
     if len(names) > 1:
         listed = ", ".join(repr(name) for name in names[:3])
@@ -133,7 +145,7 @@ def describe_changed_frozen(names: list[str]) -> str:
     )
 
 
-def _fingerprint(tensor: Any) -> _Fingerprint:
+def fingerprint(tensor: Any) -> Fingerprint:
     """Sum the bit patterns of all values of a PyTorch tensor, on the tensor's own device.
 
     This reads each value once, as one forward pass does, and copies only the sums to the host.
@@ -145,7 +157,7 @@ def _fingerprint(tensor: Any) -> _Fingerprint:
         bits = part.reshape(-1).view(getattr(torch, _INTEGER_TYPES[part.element_size()]))
         piece_sums = [piece.sum() for piece in bits.split(_PIECE_VALUES)]
         sums += torch.stack(piece_sums).tolist()
-    return _Fingerprint(str(tensor.dtype), sums)
+    return Fingerprint(str(tensor.dtype), sums)
 
 
 def _count_stuck(start: Array, change: Array) -> float:

@@ -39,8 +39,11 @@ def save_initial(
     tensors = ModelTensors(model, keep_local, buffers)
     if any(is_sharded(tensor) for tensor in tensors.by_name.values()):
         wait_for_ranks("comlad.save_initial")
+    write_initial(tensors, Path(path), is_writer=process_group_rank() == 0)
 
-    is_writer = process_group_rank() == 0
+
+def write_initial(tensors: ModelTensors, path: Path, *, is_writer: bool) -> None:
+    """Gather the shared tensors from all ranks, and write them on the one that `is_writer`."""
     sent = {}
     for name, *_ in tensors.sent_names:
         tensor = tensors.by_name[name]
@@ -50,4 +53,4 @@ def save_initial(
     frozen = tensors.frozen_checksum()
 
     if is_writer:
-        save_tensors(Path(path), sent, tensors.buffers & sent.keys(), frozen)
+        save_tensors(path, sent, tensors.buffers & sent.keys(), frozen)

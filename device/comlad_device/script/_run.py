@@ -11,9 +11,10 @@ import numpy as np
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
-from comlad.tensors import Array, Layout, total_size, views
+from comlad.tensors import Array, Layout, views
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
 from comlad_device.script._guards import Guards
+from comlad_device.script._inspection import FROZEN_LOGGER, Inspection
 from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender
@@ -21,6 +22,7 @@ from comlad_device.script._state import ScriptState
 from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
+frozen_logger = logging.getLogger(FROZEN_LOGGER)
 
 _NO_BEST_MODEL = (
     "the server has sent no best model, so the model is unchanged; a run selects one only with "
@@ -130,6 +132,7 @@ class Run:
         self._has_final_model = False
         self._is_in_with_block = False
         self._is_over = False  # true once the metrics of the final model have been sent
+        self._inspection: Inspection | None = None  # only under `comlad check`
 
         self._site = find_site(options)
         self._cleanup = ExitStack()
@@ -139,7 +142,7 @@ class Run:
             self._snapshots = SnapshotSender(self._site, ScriptState(model, keep_local, state))
             self._site.connect(self._cleanup)
             self._site.send("join", **options)
-            welcome = self._site.receive().fields
+            welcome = self._receive_welcome(tensors, state)
             self.device: int = welcome["device"]
             self._facts = FactReader(RunFacts(**welcome["facts"]))
             self.id: str = self._facts.facts.id
@@ -168,13 +171,22 @@ class Run:
         """The number of devices in the run."""
         return self._facts.read("run.device_count").device_count
 
+    def _receive_welcome(self, tensors: ModelTensors, state: Any) -> dict[str, Any]:
+        message = self._site.receive()
+        if message.event == "inspect":
+            self._inspection = Inspection(self._site, state)
+            self._inspection.send_inventory(tensors, message.fields["initial"])
+            message = self._site.receive()
+        return message.fields
+
     def _send_ready(self, tensors: ModelTensors) -> None:
         """Check the model against the server's layout, and send its weights to the device."""
         layout = self._layout
         tensors.check(layout)
-        for warning in _layout_warnings(tensors, layout):
-            if self._site.is_leader:
-                logger.warning("comlad: device %d: %s", self.device, warning)
+        if warning := self._guards.unused_warning(tensors):
+            self._warn(warning)
+        if warning := self._guards.initial_frozen_warning(tensors):
+            self._warn(warning, frozen_logger)
 
         weights = self._site.zeros(layout.parameters, layout.dtype)
         self._site.read_into(tensors, layout.parameters, weights)
@@ -185,6 +197,10 @@ class Run:
             evaluates=self._scores.has_function,
             state_signature=self._snapshots.signature(),
         )
+
+    def _warn(self, text: str, logger: logging.Logger = logger) -> None:
+        if self._site.is_leader:
+            logger.warning("comlad: device %d: %s", self.device, text)
 
     def __iter__(self) -> Self:
         return self
@@ -215,6 +231,8 @@ class Run:
         # measured from the rounded weights, so that the rounding error is not part of it.
         start = self._site.read_into(tensors, self._layout.parameters, weights)
         self._guards.begin_round(tensors)
+        if self._inspection is not None:
+            self._inspection.begin_round(message.fields["number"])
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
@@ -347,8 +365,10 @@ class Round:
             self._skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
             return
         run._site.check_replicas(tensors)
-        for warning in run._guards.warnings(tensors, self._start, change):
+        if warning := run._guards.update_warning(tensors, self._start, change):
             self._warn(warning)
+        if warning := run._guards.frozen_warning(tensors):
+            self._warn(warning, frozen_logger)
         self._reply(change, buffers, samples=count)
         run._snapshots.is_due = True
 
@@ -378,6 +398,8 @@ class Round:
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
         self._start = np.empty(0)
+        if self._run._inspection is not None:
+            self._run._inspection.end_round()
         seen_facts: Readings = {}
         for seen_by_rank in self._run._site.exchange(self._run._facts.seen):
             seen_facts |= seen_by_rank
@@ -410,7 +432,7 @@ class Round:
             message = f"round.{method}() was called after round {self.number} had been sent"
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, text: str, logger: logging.Logger = logger) -> None:
         if self._run._site.is_leader:
             logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
 
@@ -421,20 +443,3 @@ def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | No
         if not np.isfinite(values).all():
             return name
     return None
-
-
-def _layout_warnings(tensors: ModelTensors, layout: Layout) -> Iterable[str]:
-    shapes = {**layout.parameters, **layout.buffers}
-    never_updated = tensors.local | tensors.frozen
-    unused = {name: shape for name, shape in shapes.items() if name in never_updated}
-    if unused:
-        yield (
-            f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
-            "local or frozen here, so this device never updates them; to save their bytes, create "
-            "the initial file with comlad.save_initial"
-        )
-    if layout.frozen not in (None, tensors.frozen_checksum()):
-        yield (
-            "the frozen tensors differ from those of the initial model and are never sent; "
-            "load the same pretrained weights, or seed their initialization, on every device"
-        )

@@ -31,7 +31,11 @@ class Rounds:
         start = self._weights()
         self._guards.begin_round(self._tensors())
         train()
-        return self._guards.warnings(self._tensors(), start, start - self._weights())
+        update_warning = self._guards.update_warning(
+            self._tensors(), start, start - self._weights()
+        )
+        frozen_warning = self._guards.frozen_warning(self._tensors())
+        return [warning for warning in (update_warning, frozen_warning) if warning]
 
     def _weights(self) -> Any:
         shapes = self._layout.parameters

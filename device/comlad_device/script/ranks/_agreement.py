@@ -11,11 +11,12 @@ import numpy as np
 from comlad.errors import ConfigError
 from comlad.runs import LOCAL_PREFIX
 from comlad.tensors import to_numpy
+from comlad_device.script._inspection import RANKS_LOGGER
 from comlad_device.script._sharded import local_shard, shard_position
 from comlad_device.script._tensors import ModelTensors
 from comlad_device.script.ranks._group import RankGroup
 
-logger = logging.getLogger("comlad")
+logger = logging.getLogger(RANKS_LOGGER)
 
 _CHECKED_VALUES = 1024  # about this many values of each parameter are compared
 _METRIC_TOLERANCE = 1e-4  # relative; different GPUs may round differently

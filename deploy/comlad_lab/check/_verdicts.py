@@ -1,0 +1,156 @@
+"""Turn the observations of a script into a verdict for each check, with a fix for each problem."""
+
+import re
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from comlad_device.script import FROZEN_LOGGER, RANKS_LOGGER
+from comlad_lab.check._rehearsal import Observations, RestartResult
+from comlad_lab.check._tracer import MIN_COORDINATES
+
+Status = Literal["ok", "skipped", "warning", "failed"]
+
+# The effect of a restart must exceed the difference between two restarts by this factor.
+_NOISE_FACTOR = 3
+# A smaller relative difference may come from a library's choice of kernels in its first calls.
+_ROUNDING = 1e-5
+# A larger difference between two restarts could hide forgotten state.
+_MAX_NOISE = 0.01
+# The start of each warning that a script logs.
+_LOG_PREFIX = re.compile(r"comlad: (device \d+(, round \d+)?: )?")
+
+
+class Verdict(NamedTuple):
+    """The result of one check. A warning is a likely mistake that a correct script can cause."""
+
+    check: str
+    status: Status
+    text: str
+
+
+def judge(observations: Observations) -> list[Verdict]:
+    """Return the verdicts of all checks, followed by the other warnings of the script."""
+    verdicts = [
+        Verdict("weights", *_judge_weights(observations)),
+        Verdict("frozen", *_judge_frozen(observations)),
+        Verdict("ranks", *_judge_ranks(observations)),
+        Verdict("restart", *_judge_restart(observations)),
+    ]
+    return verdicts + list(_judge_updates(observations))
+
+
+def _judge_weights(observations: Observations) -> tuple[Status, str]:
+    if not observations.survivals:
+        return (
+            "skipped",
+            f"this check needs two rounds that change at least {MIN_COORDINATES} values",
+        )
+    measured = [survival for survival in observations.survivals if survival.is_conclusive]
+    if not measured:
+        return "skipped", "the updates vary too much to find a test perturbation in them"
+
+    lost = [survival for survival in measured if survival.is_lost]
+    if not lost:
+        return "ok", "training continues from the weights that comlad loads"
+
+    share = max(min(survival.share for survival in lost), 0)
+    finding = f"only {share:.0%} of a test perturbation of the weights was left after training"
+    return "warning", (
+        f"{finding}. Something probably keeps its own copy of them, such as float32 master "
+        "weights, MADGRAD, a schedule-free optimizer, Lookahead or weight averaging. Pass the "
+        "master weights to comlad.join, create the optimizer anew in each round, or turn averaging "
+        "off. This is a false alarm if each round solves a convex problem to convergence, or "
+        "computes statistics"
+    )
+
+
+def _judge_frozen(observations: Observations) -> tuple[Status, str]:
+    problems = _logged_by(FROZEN_LOGGER, observations)
+    if problems:
+        return "failed", ". ".join(problems)
+    if not any(tensor.kind == "frozen" for tensor in observations.tensors):
+        return "skipped", "the model has no frozen tensors"
+    if observations.update is None:
+        return "skipped", "the script sent no update"
+    return "ok", "the frozen tensors stay unchanged"
+
+
+def _judge_ranks(observations: Observations) -> tuple[Status, str]:
+    problems = _logged_by(RANKS_LOGGER, observations)
+    if problems:
+        return "failed", ". ".join(problems)
+    if observations.ranks == 1:
+        return "skipped", "the script is a single process"
+    if observations.update is None:
+        return "skipped", "the script sent no update"
+    return "ok", f"all {observations.ranks} ranks agree on the weights and the metrics"
+
+
+def _judge_restart(observations: Observations) -> tuple[Status, str]:
+    if observations.restart is None:
+        return "skipped", "this check needs a later round in which the script changes the weights"
+
+    effect, _, draws_differently = observations.restart
+    unsaved = ""
+    if observations.unsaved:
+        unsaved = f"state= lacks the script's {' and '.join(observations.unsaved)}"
+    fix = (
+        "Pass everything that carries over between rounds, such as optimizers, schedulers, "
+        'counters and random generators, as in comlad.join(model, state={"optimizer": optimizer})'
+    )
+
+    is_systematic = _is_systematic(observations.restart)
+    problem = f"after a restart, the updates differ by {_percent(effect)}"
+    if is_systematic and unsaved:
+        return "failed", f"{problem}; {unsaved}. {fix}"
+    if is_systematic and not draws_differently:
+        return "failed", f"{problem}. {fix}"
+    if unsaved:
+        return "warning", f"{unsaved}, so a restart may change later rounds. {fix}"
+    return _judge_randomness(observations.restart)
+
+
+def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
+    """The verdict for a restart that shows no forgotten state."""
+    effect, noise, _ = restart
+    harmless = "That is not a fault, but it can hide forgotten state"
+    if _is_systematic(restart):
+        cause = "draws different random numbers after a restart, as with persistent_workers=True"
+        return "skipped", f"the script {cause}. {harmless}"
+    if noise > _MAX_NOISE:
+        cause = f"is not deterministic: two restarts differ by {_percent(noise)}"
+        return "skipped", f"the script {cause}. {harmless}"
+    if effect > 0:
+        return "ok", f"a restarted script sends the same updates, within {_percent(effect)}"
+    return "ok", "a restarted script sends the same updates"
+
+
+def _is_systematic(restart: RestartResult) -> bool:
+    return restart.effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
+
+
+def _judge_updates(observations: Observations) -> Iterator[Verdict]:
+    change = None if observations.update is None else observations.update.change
+    if change is None:
+        yield Verdict("updates", "failed", "the script sent no update; call round.send()")
+    elif not change.any():
+        yield Verdict("updates", "failed", "no round has changed the weights")
+
+    other_loggers = {warning.logger for warning in observations.warnings}
+    for name in sorted(other_loggers - {FROZEN_LOGGER, RANKS_LOGGER}):
+        for text in _logged_by(name, observations):
+            yield Verdict("log", "warning", text)
+
+
+def _logged_by(logger: str, observations: Observations) -> list[str]:
+    """The texts of a logger's warnings. Texts that differ only in their numbers count as one."""
+    texts: dict[str, str] = {}
+    for warning in observations.warnings:
+        if warning.logger == logger:
+            text = _LOG_PREFIX.sub("", warning.text, count=1)
+            texts.setdefault(re.sub(r"\d+", "", text), text)
+    return list(texts.values())
+
+
+def _percent(share: float) -> str:
+    return f"{share:.0%}" if share >= 0.1 else f"{100 * share:.1g}%"

@@ -1,0 +1,125 @@
+"""The script's end of `comlad check`: describe the model, and report what comlad notices in it.
+
+A script is inspected only if the process that started it sends "inspect" over the local channel. No
+device that is connected to a server does. The script answers "inventory", and from then on sends
+"observations" before each reply.
+"""
+
+import logging
+import pickle
+import random
+import sys
+import zlib
+from math import prod
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+
+from comlad_device.script._initial import write_initial
+from comlad_device.script._site import Site
+from comlad_device.script._tensors import ModelTensors
+from comlad_device.script._unsaved import UnsavedObjects
+
+# The warnings of these children of the logger "comlad" decide the checks of the same names.
+FROZEN_LOGGER = "comlad.frozen"
+RANKS_LOGGER = "comlad.ranks"
+
+TensorKind = Literal["sent", "buffer", "frozen", "local"]
+
+
+class TensorEntry(NamedTuple):
+    """One tensor of a script's model. A tied tensor has one entry, with its first name."""
+
+    name: str
+    kind: TensorKind
+    size: int
+    dtype: str
+
+
+class LoggedWarning(NamedTuple):
+    """A warning that comlad has logged in the script, and the name of its logger."""
+
+    logger: str
+    text: str
+
+
+class Inspection:
+    """Inspects one rank of a script. All ranks must call its methods.
+
+    Args:
+        site: The script's site.
+        state: The argument of `comlad.join`.
+    """
+
+    def __init__(self, site: Site, state: Any) -> None:
+        self._site = site
+        self._unsaved = UnsavedObjects(state)
+        self._recorder = _WarningRecorder()
+        logger = logging.getLogger("comlad")
+        logger.setLevel(logging.WARNING)  # the script may have silenced it
+        logger.addHandler(self._recorder)
+
+    def send_inventory(self, tensors: ModelTensors, path: str | None) -> None:
+        """Write the initial file to `path`, unless that is None, and then list the tensors."""
+        if path is not None:
+            write_initial(tensors, Path(path), is_writer=self._site.is_leader)
+        self._site.send("inventory", tensors=_list_tensors(tensors), ranks=self._site.size)
+
+    def begin_round(self, number: int) -> None:
+        """Seed the global random generators, so that a restarted script can repeat the round."""
+        random.seed(number)
+        np.random.seed(number)  # noqa: NPY002 (scripts use it)
+        if "torch" in sys.modules:
+            sys.modules["torch"].manual_seed(number)
+
+    def end_round(self) -> None:
+        """Send what all ranks have observed since the last round."""
+        warnings = []
+        for rank_warnings in self._site.exchange(self._recorder.take()):
+            warnings += rank_warnings
+        self._site.send(
+            "observations",
+            warnings=warnings,
+            unsaved=self._unsaved.after_round(),
+            generators=self._site.exchange(_generators_checksum()),
+        )
+
+
+def _generators_checksum() -> int:
+    """A CRC-32 of the global random generators, which changes with every number drawn."""
+    states = [random.getstate(), np.random.get_state()]  # noqa: NPY002 (scripts use it)
+    if "torch" in sys.modules:
+        states.append(sys.modules["torch"].get_rng_state().tolist())
+    return zlib.crc32(pickle.dumps(states))
+
+
+class _WarningRecorder(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._warnings: list[LoggedWarning] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._warnings.append(LoggedWarning(record.name, record.getMessage()))
+
+    def take(self) -> list[LoggedWarning]:
+        warnings = self._warnings
+        self._warnings = []
+        return warnings
+
+
+def _list_tensors(tensors: ModelTensors) -> list[TensorEntry]:
+    entries: dict[int, TensorEntry] = {}
+    for name, tensor in tensors.by_name.items():
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        entry = TensorEntry(name, _kind_of(name, tensors), prod(tensor.shape), dtype)
+        entries.setdefault(id(tensor), entry)
+    return list(entries.values())
+
+
+def _kind_of(name: str, tensors: ModelTensors) -> TensorKind:
+    if name in tensors.local:
+        return "local"
+    if name in tensors.frozen:
+        return "frozen"
+    return "buffer" if name in tensors.buffers else "sent"

@@ -1,0 +1,38 @@
+"""A user's script for `comlad check`: SGD with momentum on numpy arrays.
+
+Each argument switches on a mistake or a harmless habit.
+"""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+
+import comlad
+
+
+def main(options: list[str]) -> None:
+    model = {"w": np.zeros(2000, np.float32), "head": np.zeros(3), "norm/var": np.ones(2)}
+    master = model["w"].copy()
+    momentum = np.zeros_like(master)
+    unseeded = np.random.default_rng()
+    state = {"momentum": momentum, "master": master}
+    if "forget" in options:
+        del state["momentum"]
+
+    with comlad.join(model, keep_local=["head"], state=state, server="192.0.2.1:1") as run:
+        print("joined as", run.device, "of", run.device_count, "with", dict(run.config))
+        for round in run:
+            if "raise" in options and round.number == 1:
+                raise ValueError("the disk is full")
+            weights = master if "copy" in options else model["w"]
+            normal = unseeded.normal if "unseeded" in options else np.random.normal
+            momentum[...] = 0.9 * momentum + normal(1, 1, 2000)
+            weights -= 0.01 * momentum
+            model["w"][...] = weights
+            round.send(samples=10)
+    Path("final").touch()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,188 @@
+"""`comlad check` with real scripts, which are started and restarted as processes."""
+
+import json
+import shlex
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import checked_script
+import numpy as np
+import pytest
+import tomli_w
+from document_text import code_blocks, read_page
+
+import comlad
+from comlad.errors import ComladError
+from comlad_lab.cli import _call, _exit_status, _parser
+
+pytestmark = pytest.mark.integration
+
+SCRIPT = ["python", checked_script.__file__]
+# The ranks train without DDP, and one of them changes a frozen tensor.
+RANKS_SCRIPT = """
+import os, torch, comlad
+torch.manual_seed(0)
+rank = int(os.environ["RANK"])
+model = torch.nn.Linear(4, 4)
+model.bias.requires_grad_(False)
+with comlad.join(model) as run:
+    for round in run:
+        model.weight.data += 1 + rank
+        model.bias.data += rank
+        round.send()
+"""
+
+
+class Outcome(NamedTuple):
+    status: int
+    output: str
+    errors: str
+
+    def statuses(self) -> dict[str, str]:
+        return {entry["check"]: entry["status"] for entry in json.loads(self.output)["checks"]}
+
+
+class Check:
+    """Runs the command in this process, which saves the time of its imports."""
+
+    def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
+        self._capfd = capfd
+
+    def __call__(self, *arguments: str) -> Outcome:
+        options = vars(_parser().parse_args(["check", *arguments]))
+        del options["log_level"]
+        status, reason = 0, ""
+        try:
+            _call(options.pop("command"), options)
+        except ComladError as error:
+            status, reason = _exit_status(error), str(error)
+        output, errors = self._capfd.readouterr()
+        return Outcome(status, output, errors + reason)
+
+
+@pytest.fixture
+def check(
+    capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Check:
+    monkeypatch.chdir(tmp_path)
+    for name in ("HOME", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setenv("COMLAD_SERVER", "192.0.2.1:2")
+    return Check(capfd)
+
+
+def write_experiment(**tables: Any) -> None:
+    problem = {"kind": "external", "initial": "initial.safetensors"}
+    defaults = {"rounds": 2, "preset": "fedavg", "devices": {"count": 1}, "problem": problem}
+    Path("experiment.toml").write_text(tomli_w.dumps(defaults | tables))
+
+
+def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path) -> None:
+    outcome = check("--", *SCRIPT)
+
+    assert (outcome.status, outcome.errors) == (0, "")
+    lines = [" ".join(line.split()) for line in outcome.output.splitlines()]
+    assert "sent 1 tensor, 2,000 values (float32)" in lines
+    assert {"norm/var", "head", "frozen none", "No problems found."} <= set(lines)
+    assert "weights ok training continues from the weights that comlad loads" in lines
+    assert "restart ok a restarted script sends the same updates" in lines
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_fails_if_the_momentum_is_not_in_the_state(check: Check) -> None:
+    outcome = check("--json", "--", *SCRIPT, "forget")
+
+    assert (outcome.status, outcome.errors) == (1, "1 check failed")
+    assert outcome.statuses()["restart"] == "failed"
+
+
+def test_accepts_a_script_that_is_not_deterministic(check: Check) -> None:
+    outcome = check("--json", "--strict", "--", *SCRIPT, "unseeded")
+
+    assert outcome.status == 0
+    assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("ok", "skipped")
+
+
+def test_warns_of_a_copy_of_the_weights(check: Check) -> None:
+    outcome = check("--json", "--strict", "--", *SCRIPT, "copy")
+
+    assert outcome.status == 1
+    assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("warning", "ok")
+    assert "convex" in outcome.output
+
+
+def test_shows_the_traceback_of_a_script_that_fails(check: Check) -> None:
+    outcome = check("--", *SCRIPT, "raise")
+
+    assert outcome.status == 1
+    assert 'raise ValueError("the disk is full")' in outcome.errors
+
+
+def test_gives_the_script_the_settings_of_the_guides_command(check: Check) -> None:
+    blocks = code_blocks(read_page("docs/guides/own-loop.md"), "sh")
+    [command] = [block for block in blocks if "--experiment" in block]
+    options = shlex.split(command)[2:-2]
+    devices = {"count": 5, "byzantine": 1}
+    write_experiment(devices=devices, attack={"kind": "absent.py:Attack"}, script={"lr": 0.5})
+
+    outcome = check("--verbose", *options, *SCRIPT)
+
+    assert outcome.status == 0
+    assert "joined as 3 of 5 with {" in outcome.errors
+    assert "'lr': 0.5" in outcome.errors
+    assert "'epochs': 1" in outcome.errors
+
+
+def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
+    model = {"w": np.zeros(2000, np.float32), "norm/var": np.ones(2)}
+    comlad.save_initial(model, "initial.safetensors")
+    write_experiment(preset="robust-low-bandwidth", devices={"count": 1, "command": SCRIPT})
+
+    outcome = check("--json", "--experiment=experiment.toml")
+    comlad.run("experiment.toml", out="out", engine="inprocess")
+
+    real = json.loads(Path("out/rounds.jsonl").read_text().splitlines()[-1])["bytes"]
+    expected = (real["up"]["message"], real["down"]["message"])
+    rows = json.loads(outcome.output)["bytes_per_round"]
+    counts = {row["settings"]: (row["up"], row["down"]) for row in rows}
+    assert counts["robust-low-bandwidth"] == counts["your experiment"] == expected
+    assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)
+
+
+def test_compares_the_model_with_the_experiments_initial_file(check: Check) -> None:
+    comlad.save_initial({"w": np.zeros(7)}, "initial.safetensors")
+    write_experiment()
+
+    outcome = check("--experiment=experiment.toml", "--", *SCRIPT)
+
+    assert outcome.status == 1
+    assert "but (7,) on the server" in outcome.errors
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("", "comlad check -- python train.py"),
+        ("--device=2 --devices=2 -- python", "--device"),
+        ("--set=scripts.epochs=2 -- python", "script"),
+        ("-- no-such-program", "no-such-program"),
+    ],
+)
+def test_refuses_invalid_options(arguments: str, named: str, check: Check) -> None:
+    outcome = check(*arguments.split())
+
+    assert outcome.status == 2
+    assert named in outcome.errors
+
+
+@pytest.mark.torch
+@pytest.mark.long
+def test_names_what_the_ranks_of_a_torchrun_job_get_wrong(check: Check) -> None:
+    Path("train.py").write_text(RANKS_SCRIPT)
+    torchrun = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+
+    outcome = check("--json", "--set=rounds=1", "--", *torchrun, "train.py")
+
+    assert (outcome.status, outcome.errors) == (1, "2 checks failed")
+    assert "different values of 'weight'" in outcome.output
+    assert "the frozen tensor 'bias' has changed" in outcome.output

@@ -1,0 +1,72 @@
+"""The verdicts that follow from the observations of a script."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from comlad.method import ScriptResult
+from comlad_device.script import FROZEN_LOGGER, LoggedWarning
+from comlad_lab.check._rehearsal import Observations, RestartResult
+from comlad_lab.check._tracer import Survival
+from comlad_lab.check._verdicts import Verdict, judge
+
+
+def verdicts(check: str, **facts: Any) -> list[Verdict]:
+    facts.setdefault("update", ScriptResult({}, change=np.ones(2)))
+    return [verdict for verdict in judge(Observations(**facts)) if verdict.check == check]
+
+
+@pytest.mark.parametrize(
+    ("restart", "unsaved", "status", "named"),
+    [
+        (RestartResult(0, 0), [], "ok", "the same updates"),
+        (RestartResult(2e-6, 0), [], "ok", "within 0.0002%"),
+        (RestartResult(1e-3, 1e-3), [], "ok", "within 0.1%"),
+        (RestartResult(0.4, 1e-3), [], "failed", "differ by 40%"),
+        (RestartResult(0.4, 0.3), [], "skipped", "not deterministic"),
+        (RestartResult(0.4, 0, draws_differently=True), [], "skipped", "persistent_workers"),
+        (RestartResult(0.4, 0, draws_differently=True), ["Adam"], "failed", "script's Adam"),
+        (RestartResult(0.4, 0.3), ["Adam"], "warning", "script's Adam"),
+        (RestartResult(0, 0), ["StepLR"], "warning", "script's StepLR"),
+        (None, [], "skipped", "a later round"),
+    ],
+)
+def test_tells_forgotten_state_from_randomness(
+    restart: RestartResult | None, unsaved: list[str], status: str, named: str
+) -> None:
+    [verdict] = verdicts("restart", restart=restart, unsaved=unsaved)
+
+    assert verdict.status == status
+    assert named in verdict.text
+
+
+@pytest.mark.parametrize(
+    ("survivals", "status"),
+    [
+        ([Survival(1, 0.04), Survival(0.5, 0.04)], "warning"),
+        ([Survival(0.9, 0.04), Survival(0.5, 0.4)], "ok"),
+        ([Survival(1, 0.4)], "skipped"),
+        ([], "skipped"),
+    ],
+)
+def test_judges_the_weights_by_the_conclusive_rounds(
+    survivals: list[Survival], status: str
+) -> None:
+    assert verdicts("weights", survivals=survivals)[0].status == status
+
+
+@pytest.mark.parametrize("update", [None, ScriptResult({}, change=np.zeros(2))])
+def test_fails_a_script_that_never_trains(update: ScriptResult | None) -> None:
+    assert [verdict.status for verdict in verdicts("updates", update=update)] == ["failed"]
+
+
+def test_shows_each_logged_warning_once() -> None:
+    warnings = [LoggedWarning("comlad", f"comlad: device 0, round {t}: NaN") for t in range(3)]
+    warnings += [LoggedWarning("comlad", f"comlad: 'layer{i}' is odd") for i in range(2)]
+    warnings.append(LoggedWarning(FROZEN_LOGGER, "comlad: device 0: changed"))
+
+    texts = [verdict.text for verdict in verdicts("log", warnings=warnings)]
+
+    assert texts == ["NaN", "'layer0' is odd"]
+    assert verdicts("frozen", warnings=warnings) == [Verdict("frozen", "failed", "changed")]
