@@ -11,11 +11,12 @@ import json
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Self
 
+from comlad.coordinator import Membership
 from comlad.experiment import Experiment, fixed_settings
 from comlad.files import replacing
 from comlad.wire import RUN_ID_BYTES, is_run_id
@@ -105,5 +106,9 @@ def write_run_file(directory: Path, run: RunInfo, experiment: Experiment) -> Non
 
 
 def _settings_digest(experiment: Experiment) -> str:
-    settings = json.dumps(fixed_settings(experiment), sort_keys=True)
+    tables = fixed_settings(experiment)
+    if experiment.has_site_data:  # a run stays the same run if sites are added or retired
+        for key in fields(Membership):
+            tables["devices"].pop(key.name, None)
+    settings = json.dumps(tables, sort_keys=True)
     return sha256(settings.encode()).hexdigest()

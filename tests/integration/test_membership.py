@@ -24,6 +24,7 @@ from comlad_device.connection import ServerRefusedError
 from comlad_lab.cli import main
 from comlad_lab.replay import replay_run
 from comlad_lab.run import RunSettings, run_prepared
+from comlad_server.result_files import Results
 
 pytestmark = pytest.mark.integration
 
@@ -110,6 +111,13 @@ def test_a_replay_and_a_report_follow_the_changes(changes: dict[str, Any]) -> No
     assert all("2" not in line.get("staleness", {}) for line in read_rounds(Path("simulated"))[5:])
     assert "retired device 2 before round 5" in Path("simulated/report.txt").read_text()
     assert replays_exactly("simulated")
+
+
+def test_a_change_before_the_first_checkpoint_keeps_the_id_of_the_run(tmp_path: Path) -> None:
+    with Results(tmp_path / "out", prepared(1, FIVE).experiment, resume=True) as crashed:
+        run_id = crashed.run.id
+
+    assert resume(prepared(1, CHANGED), out="out")["run_id"] == run_id
 
 
 def test_a_replay_uses_the_verified_counts_of_each_round() -> None:

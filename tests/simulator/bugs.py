@@ -9,6 +9,7 @@ from unittest.mock import patch
 from comlad.coordinator import Coordinator, TallyPolicy, events
 from comlad.coordinator._closing import RoundWait
 from comlad.coordinator._final import FinalWait
+from comlad.coordinator._roster import MutableRoster
 from comlad.coordinator._start import StartPolicy
 from comlad.coordinator._stragglers import DelayAccount
 from comlad.wire import parse_ready
@@ -114,6 +115,24 @@ def _script_enters_next_run() -> _Patch:
     return patch.object(ScriptProcess, "welcome", welcome)
 
 
+def _first_count_stays() -> _Patch:
+    def set_samples(roster: MutableRoster, samples: Any) -> None:
+        roster._samples = {**samples, **roster.samples}
+
+    return patch.object(MutableRoster, "set_samples", set_samples)
+
+
+def _retired_update_stays_cached() -> _Patch:
+    original = Coordinator._usable_cache
+
+    def usable_cache(coordinator: Coordinator, cache: Any, round: int) -> Any:
+        usable = original(coordinator, cache, round)
+        retired = cache.rounds.keys() & coordinator.devices.retired
+        return usable._replace(rounds={**usable.rounds, **dict.fromkeys(retired, round)})
+
+    return patch.object(Coordinator, "_usable_cache", usable_cache)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -125,6 +144,8 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unreported-delay": _unreported_delay,
     "endless-final-wait": _endless_final_wait,
     "slow-site-dropped": _slow_site_dropped,
+    "first-count-stays": _first_count_stays,
+    "retired-update-stays-cached": _retired_update_stays_cached,
     "state-not-restored": _state_not_restored,
     "result-of-older-settings": _result_of_older_settings,
     "outdated-script-continues": _outdated_script_continues,

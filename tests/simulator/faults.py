@@ -6,8 +6,7 @@ write such a coroutine and list it in `_FAULTS`. Faults may overlap.
 
 import asyncio
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from comlad.method import ScriptSettings
@@ -15,6 +14,7 @@ from simulator.machine import now
 from simulator.network import TIMEOUT_S
 from simulator.oracles import Oracles
 from simulator.programs import Device, Server
+from simulator.scenario import draw_new_site
 from simulator.trace import Trace
 
 
@@ -24,7 +24,7 @@ class World:
 
     rng: Random
     server: Server
-    devices: Sequence[Device]
+    devices: list[Device]
     oracles: Oracles
     trace: Trace
     duplicates: list[Device] = field(default_factory=list)
@@ -179,6 +179,40 @@ async def _replace_run(world: World) -> None:
     await asyncio.sleep(seconds + 5)  # devices may have to start their scripts again
 
 
+async def _change_members(world: World) -> None:
+    """Stop or kill the server, and resume its run with a new site, a retired site, or both."""
+    rng = world.rng
+    if not world.oracles.scenario.uses_scripts:
+        return
+    before = world.server.devices
+    # Without a replacement, enough sites must remain for the progress that the run had promised.
+    requires_all = before.quorum == before.member_count
+    quorum = 0 if requires_all else before.quorum or 0
+    needed = max(3 * before.tolerated + 1, 2, before.per_round or 0, quorum + before.tolerated)
+    adds = before.member_count <= needed or rng.random() < 0.5
+    retires = not adds or rng.random() < 0.7
+
+    count = before.count + adds
+    retired = before.retired
+    if retires:
+        retired += (rng.choice(sorted(set(before.members) - set(before.always_await))),)
+    new_quorum = count - len(retired) if requires_all else before.quorum
+    if before.per_round and requires_all:
+        new_quorum = before.quorum
+    world.log(f"set devices.count = {count} and retired = {list(retired)} for the next start")
+    world.server.change_experiment(
+        devices=replace(before, count=count, retired=retired, quorum=new_quorum)
+    )
+
+    if adds:
+        site = draw_new_site(rng, before.count, world.oracles.scenario)
+        world.oracles.members.add(site)
+        world.devices.append(world.devices[0].neighbor(site))
+        world.devices[-1].start()
+    await rng.choice([_crash_server, _terminate_server])(world)
+    await asyncio.sleep(65)  # a site that the old server has refused pauses for up to a minute
+
+
 async def _duplicate_ids(world: World) -> None:
     """Start a second process for a site, which takes over if the first one disconnects."""
     device = world.rng.choice(world.devices)
@@ -208,5 +242,7 @@ _FAULTS = [
     _terminate_server,
     _change_settings,
     _replace_run,
+    _change_members,
+    _change_members,
     _duplicate_ids,
 ]

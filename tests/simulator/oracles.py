@@ -32,6 +32,7 @@ from comlad.session import ClosedRound, OpenRound, Session
 from comlad_device.script import ScriptError
 from comlad_server.run_file import RUN_FILE
 from simulator.machine import is_alive, now
+from simulator.members import MemberOracle
 from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
 from simulator.site_states import StateOracle
@@ -65,6 +66,7 @@ class Oracles:
     Attributes:
         verdict: Completes with the first violation, or with None once the run is over.
         states: Checks the states of the scripts.
+        members: Checks who counts in a round, and with which weight.
         facts: Checks what the scripts know about their run.
     """
 
@@ -73,6 +75,7 @@ class Oracles:
         self.verdict: asyncio.Future[str | None] = asyncio.Future()
         self.states = StateOracle(partial(self._violate, "site state"))
         self.facts = FactsOracle(partial(self._violate, "run facts"))
+        self.members = MemberOracle(scenario, partial(self._violate, "membership"))
         self._devices = devices
         self._trace = trace
         self._attackers = scenario.attackers
@@ -121,7 +124,8 @@ class Oracles:
 
     def device_failed(self, site: Site, error: Exception) -> None:
         # A script cannot take back a final model, so it asks its operator for a restart.
-        if site.is_honest and not isinstance(error, ScriptError):
+        is_expected = isinstance(error, ScriptError) or self.members.may_be_refused(site, error)
+        if site.is_honest and not is_expected:
             self._violate("promise 5", f"the honest {site.name} is locked out: {error}")
 
     def crashed(self, name: str, error: BaseException) -> None:
@@ -131,6 +135,10 @@ class Oracles:
         if not directory.exists():  # a new run, which knows nothing about the attackers
             self._exposed.clear()
         self._experiment = experiment
+        self._devices = experiment.devices
+        members = self.members.server_started(experiment.devices)
+        self._honest = members - self._attackers
+        self._exposed &= members  # an attacker that has retired no longer lowers f
         self._directory = directory
         self._started_at = now()
         self._progressed_at = now()
@@ -269,6 +277,7 @@ class Oracles:
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
+            self.members.stepped(round.number, round.tally)
             self._check_base_models(round.number, round.tally)
         self._check_nobody_was_left_out(round, closed.opened.plan.participants, skipped)
         if round.is_calm and self._must_progress:
@@ -290,6 +299,8 @@ class Oracles:
         worst = sum(sorted(weights.values(), reverse=True)[:f])
         if 2 * worst >= sum(weights.values()):
             self._violate("promise 1", f"{f} attackers could hold half of the weights {weights}")
+        if tally.f < worst:
+            self._violate("promise 1", f"f = {tally.f}, but {f} attackers could hold {worst}")
         actual = sum(weights.get(device, 0) for device in self._attackers)
         if actual > tally.f:
             self._violate("promise 1", f"attackers hold {actual}, but the aggregator expects less")

@@ -20,6 +20,7 @@ from unittest.mock import patch
 import numpy as np
 
 from comlad.attacks import ATTACKS
+from comlad.coordinator import Devices
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, prepare
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates
@@ -127,6 +128,11 @@ class Server(Program):
     def has_checkpoint(self) -> bool:
         return any(self.directory.glob("checkpoints/round-*.npz"))
 
+    @property
+    def devices(self) -> Devices:
+        """The [devices] table of the next start."""
+        return self._prepared.experiment.devices
+
     def change_experiment(self, **changes: Any) -> None:
         """Edit the experiment file, which takes effect at the next start."""
         self._prepared = prepare(replace(self._prepared.experiment, **changes))
@@ -205,6 +211,11 @@ class Device(Program):
         twin.name += "'"
         return twin
 
+    def neighbor(self, site: Site) -> "Device":
+        """The program of a new site in the same run."""
+        directory = self.directory.with_name(site.name)
+        return Device(site, self._server, directory, self._oracles, self._trace)
+
     async def connect(self) -> Connection | None:
         """Try once to open a connection."""
         attacker = self._attacker
@@ -243,7 +254,7 @@ class Device(Program):
             if is_alive():
                 self.log(f"exits with 1: {error}")
                 self._oracles.device_failed(site, error)
-            return "audit" not in str(error)
+            return "audit" not in str(error) and "retired" not in str(error)
         self.log("exits with 0")
         self._oracles.device_finished(site)
         return False
@@ -361,7 +372,11 @@ class _Script(ScriptProcess):
 
         drift = int.from_bytes(self.state[:4]) / 2**32 + self.known_facts.shift
         optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
-        reply = {"metrics": {}, "samples": site.samples, "seen_facts": dict(self._reader.seen)}
+        reply = {
+            "metrics": {},
+            "samples": site.samples_in(round),
+            "seen_facts": dict(self._reader.seen),
+        }
         self._answers.append(Message("reply", reply, [(model - optimum) / 2, buffers]))
         if site.keeps_state:
             self._answers.append(Message("snapshot", {}, [np.frombuffer(self.state, np.uint8)]))

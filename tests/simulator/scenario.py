@@ -1,6 +1,6 @@
 """Draw the experiment and the sites of a seed. Models are tiny and runs are short, for speed."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
@@ -21,7 +21,7 @@ class Site:
     Attributes:
         tactics: The names of its misuses of the protocol; empty for an honest site.
         poisons: The attacker also flips the sign of its updates.
-        samples: The count that its script claims.
+        samples: The counts that its script claims in consecutive rounds, repeated as needed.
         skips: The rounds in which its script calls `round.skip()`.
         keeps_state: Its script passes `state=`.
         reads_early: Its script reads `run.config` only before its loop.
@@ -35,11 +35,14 @@ class Site:
     wants_model: bool
     tactics: tuple[str, ...] = ()
     poisons: bool = False
-    samples: int = 0
+    samples: tuple[int, ...] = (0,)
     skips: tuple[int, ...] = ()
     keeps_state: bool = False
     reads_early: bool = False
     keeps_running: bool = False
+
+    def samples_in(self, round: int) -> int:
+        return self.samples[round % len(self.samples)]
 
     @property
     def is_honest(self) -> bool:
@@ -114,6 +117,13 @@ def draw_scenario(seed: int) -> Scenario:
     groups = _draw_groups(rng, honest, uses_scripts) + _draw_groups(rng, attackers, uses_scripts)
     sites = [_draw_site(rng, group, group[0] in attackers, tables) for group in sorted(groups)]
     return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
+
+
+def draw_new_site(rng: Random, device: int, scenario: Scenario) -> Site:
+    """An honest site that joins in the middle of a run; no slower than the slowest honest site."""
+    template = rng.choice([site for site in scenario.sites if site.is_honest])
+    # Only an always-awaited template may be slower than the run's deadline.
+    return replace(template, devices=(device,), compute_s=min(template.compute_s, 0.7), skips=())
 
 
 def _draw_devices(rng: Random) -> _Table:
@@ -206,10 +216,11 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
     if (is_fully_awaited or not is_impatient) and rng.random() < slow_share:
         compute_s = rng.choice([15.0, 90.0])
 
-    samples = 0
+    samples: tuple[int, ...] = (0,)
     if tables["problem"].get("weights") == "samples":
         factors = [1, 2, 4, 10**6] if is_attacker else [1, 1, 1, 0.5, 9]
-        samples = int(_HONEST_SAMPLES * rng.choice(factors))
+        drawn = rng.choices(factors, k=rng.choice([1, 2, 6]))
+        samples = tuple(int(_HONEST_SAMPLES * factor) for factor in drawn)
     skips: tuple[int, ...] = ()
     # Without a limit, a silent attacker could hold up a round that an honest script has skipped.
     may_skip = devices.get("too_few") != "wait" or devices["tolerate"] == 0

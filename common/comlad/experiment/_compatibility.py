@@ -430,7 +430,7 @@ _NOT_IMPLEMENTED = {
         _OMNISCIENT_ON_MESSAGES,
     ): 'the attacker does not know the honest devices\' masks; set compressor.index = "common"',
     (_RETIRED_DEVICES, _OMNISCIENT_ATTACK): "the attacker simulates the devices of all ids; "
-    f"{_USE_BUILTIN_ATTACK} that is not omniscient",
+    'set attack = { kind = "sign-flip" } or another attack that is not omniscient',
     (_RETIRED_DEVICES, _REDRAWN_ATTACKERS): "the attackers are drawn from all ids; "
     "set devices.redraw = false",
     (_RETIRED_DEVICES, _KUBERNETES): "each id gets a pod; remove devices.retired",
@@ -439,8 +439,8 @@ _NOT_IMPLEMENTED = {
 # The first condition cannot run without the second.
 _REQUIRED = {
     (_RETIRED_DEVICES, _SITE_DATA): "otherwise the server splits the data into one subset per id, "
-    "and a subset would be lost; lower devices.count, and continue an earlier run's model with "
-    "--start-from",
+    "and a subset would be lost; remove devices.retired and lower devices.count (--start-from "
+    "continues with an earlier run's model)",
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
     (_SCRIPT_SETTINGS, _SCRIPTS): "only a training script reads these settings; remove [script]",
     (

@@ -57,6 +57,7 @@ SETTINGS = {
     "an omniscient attack": "attack.kind=ipm",
     "an omniscient attack on stateful devices": f"attack.kind=ipm {_OPTIMIZER}",
     "an omniscient attack on compressed messages": 'attack={kind="ipm",replaces="message"}',
+    "[devices] retired": "devices.retired=[2]",
     "[devices] redraw": "devices.redraw=true",
     "[devices] per_round": "devices.per_round=5",
     "[devices] max_staleness": "devices.max_staleness=5",
@@ -96,7 +97,8 @@ def triggering(row: Conflict) -> dict[str, Any]:
         settings.append("coding.load=2")
     if row.kind != "required":
         settings += SETTINGS[row.b.name].split()
-        settings += _OWN_DATA.split() if _PROTECTED in settings else []
+        needs_own_data = _PROTECTED in settings or row.a.key == "devices.retired"
+        settings += _OWN_DATA.split() if needs_own_data else []
     return with_assignments(BASE, settings)
 
 

@@ -1,0 +1,53 @@
+"""The promises about membership: retired sites never count, and weights follow current counts.
+
+`Oracles` checks the other promises for the current members. A new site is therefore awaited like
+any honest site, and a retired site can neither hold up a round nor lower f.
+"""
+
+from collections.abc import Callable
+
+from comlad.coordinator import Devices, Tally
+from simulator.scenario import Scenario, Site
+
+
+class MemberOracle:
+    """Checks the devices and the weights of each step.
+
+    Args:
+        violate: Called with the description of a violation.
+    """
+
+    def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
+        self._violate = violate
+        self._is_synchronous = "max_staleness" not in scenario.devices
+        self._first_count = scenario.devices["count"]
+        self._sites = {device: site for site in scenario.sites for device in site.devices}
+        self._retired: set[int] = set()
+
+    def add(self, site: Site) -> None:
+        self._sites |= dict.fromkeys(site.devices, site)
+
+    def server_started(self, devices: Devices) -> set[int]:
+        """Return the ids of the members under the new server's [devices] table."""
+        self._retired = set(devices.retired)
+        return set(range(devices.count)) - self._retired
+
+    def may_be_refused(self, site: Site, error: Exception) -> bool:
+        """Return True if a site has retired, or is new and has reached an earlier server."""
+        if "has been retired" in str(error):
+            return not self._retired.isdisjoint(site.devices)
+        return "does not exist" in str(error) and site.devices[0] >= self._first_count
+
+    def stepped(self, round: int, tally: Tally) -> None:
+        if retired := self._retired.intersection(tally.devices):
+            self._violate(f"the retired devices {sorted(retired)} count in round {round}")
+        if tally.weights is None or not self._is_synchronous:
+            return
+
+        weights = dict(zip(tally.devices, tally.weights.tolist(), strict=True))
+        for device, weight in weights.items():
+            site = self._sites[device]
+            count = site.samples_in(round)
+            is_capped = weight < count and weight == max(weights.values())
+            if site.is_honest and weight != count and not is_capped:
+                self._violate(f"device {device} has {count} samples, but the weight {weight}")
