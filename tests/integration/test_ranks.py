@@ -1,0 +1,348 @@
+"""Sites that consist of several torch.distributed ranks."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from cluster import PATIENCE_S, Server, free_address, read_rounds, serving, wait_until
+from forked_ranks import Outcome, init_process_group, run_ranks
+from safetensors.numpy import load_file
+
+import comlad
+
+with suppress(ImportError):  # the tests are then skipped
+    import rank_script
+    import torch
+    import torch.distributed as dist
+    from rank_script import KEEP_LOCAL, Network, new_optimizer, train, wrap
+
+pytestmark = [pytest.mark.integration, pytest.mark.torch]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial(Network(), "initial.safetensors", keep_local=KEEP_LOCAL)
+
+
+@contextmanager
+def server_for(count: int = 1, rounds: int = 2) -> Iterator[Server]:
+    tables = {
+        "name": "ranks",
+        "rounds": rounds,
+        "preset": "fedavg",
+        "devices": {
+            "count": count,
+            "quorum": count,
+            "deadline_s": 3 * PATIENCE_S,
+            "max_skipped": 1,
+        },
+        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+    }
+    with serving(tables, Path.cwd()) as server:
+        yield server
+
+
+def run_site(function: Callable[..., Any], *arguments: Any, **options: Any) -> list[Outcome]:
+    """Run the ranks of the only site of a run."""
+    with server_for(rounds=options.pop("rounds", 2)) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        outcomes = run_ranks(function, *arguments, variables=variables, **options)
+        if not any(outcome.error for outcome in outcomes):
+            server.finish()
+    return outcomes
+
+
+def errors_of(outcomes: list[Outcome]) -> list[str]:
+    return [outcome.error for outcome in outcomes]
+
+
+def assert_close(tensors: dict[str, Any], network: Any) -> None:
+    for name, tensor in tensors.items():
+        expected = network.state_dict()[name]
+        torch.testing.assert_close(torch.as_tensor(tensor), expected, rtol=0, atol=1e-6, msg=name)
+
+
+@contextmanager
+def torchrun(address: str, device: int, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Site 0 starts torchrun directly, and site 1 starts it through comlad-device."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command += [rank_script.__file__, *arguments]
+    if device == 1:
+        command = [sys.executable, "-m", "comlad_device", "--", *command]
+
+    variables = {**os.environ, "COMLAD_SERVER": address, "COMLAD_DEVICE": str(device)}
+    with subprocess.Popen(command, env=variables) as process:
+        try:
+            yield process
+        finally:
+            kill_with_descendants(process)
+
+
+def kill_with_descendants(process: subprocess.Popen[bytes]) -> None:
+    if process.poll() is None:
+        root = psutil.Process(process.pid)
+        for member in [root, *root.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                member.kill()
+
+
+def test_ddp_and_fsdp_match_fedavg_by_hand_after_both_sites_are_killed() -> None:
+    with server_for(count=2, rounds=4) as server:
+        with torchrun(server.address, 0, "ddp", "2"), torchrun(server.address, 1, "fsdp", "2"):
+            wait_until(lambda: server.rounds_closed() > 0, "the first round")
+            wait_until(lambda: len(list(Path().glob("blocked-*"))) == 4, "the third round")
+        with torchrun(server.address, 0, "ddp") as ddp, torchrun(server.address, 1, "fsdp") as fsdp:
+            statuses = [site.wait(2 * PATIENCE_S) for site in (ddp, fsdp)]
+        summary = server.finish()
+
+    expected = rank_script.fedavg_by_hand(count=2, rounds=4)
+    assert statuses == [0, 0]
+    assert_close(load_file("out/model.safetensors"), expected[0])
+    for device, network in enumerate(expected):
+        for rank in (0, 1):
+            assert_close(torch.load(f"final-{device}-{rank}.pt"), network)
+    scores = [rank_script.evaluate(network.eval())["mse"] for network in expected]
+    score = (24 * scores[0] + 36 * scores[1]) / 60
+    assert summary["sites"]["metrics"]["mse"] == pytest.approx(score, rel=1e-5)
+
+
+def _train_hybrid_shards(rank: int) -> Any:
+    init_process_group()
+    network = Network()
+    model = wrap(network, "hsdp")
+    comlad.save_initial(model, f"sharded-{rank}.safetensors", keep_local=KEEP_LOCAL)
+    optimizer = new_optimizer(model)
+
+    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
+        for round in run:
+            round.report(rank_script.evaluate(model.eval()))  # leaves the root module gathered
+            train(model.train(), optimizer, run.device)
+            rank_script.evaluate(model.eval())
+            round.send(samples=24)
+    return {name: tensor.numpy() for name, tensor in rank_script.whole_tensors(network).items()}
+
+
+def test_hybrid_shards_are_saved_and_trained_like_the_plain_model() -> None:
+    outcomes = run_site(_train_hybrid_shards, size=4)
+
+    expected = rank_script.fedavg_by_hand(count=1, rounds=2, ranks=4)[0]
+    for outcome in outcomes:
+        assert (outcome.error, outcome.log) == ("", [])
+        assert_close(outcome.value, expected)
+    assert [path.name for path in Path().glob("sharded-*")] == ["sharded-0.safetensors"]
+    assert Path("sharded-0.safetensors").read_bytes() == Path("initial.safetensors").read_bytes()
+
+
+def _end_rounds_differently(rank: int) -> list[int]:
+    init_process_group()
+    model = wrap(Network(), "fsdp")
+    optimizer = new_optimizer(model)
+
+    numbers = []
+    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
+        for round in run:
+            numbers.append(round.number)
+            train(model, optimizer, run.device)
+            if (rank, round.number) == (1, 0):
+                model.first.weight.detach().to_local()[0, 0] = torch.nan
+            if (rank, round.number) == (1, 1):
+                round.skip("no data")
+            elif (rank, round.number) != (1, 2):
+                if (rank, round.number) == (1, 3):
+                    model.first.bias.to_local()[-1] += 1
+                round.send(samples=24)
+    return numbers
+
+
+def test_all_ranks_skip_a_round_if_one_of_them_has_no_update() -> None:
+    leader, other = run_site(_end_rounds_differently, rounds=4)
+
+    assert leader.value == other.value == [0, 1, 2, 3]
+    assert other.log == []
+    assert len(leader.log) == 4
+    assert "round 0: tensor 'first.weight' contains NaN" in leader.log[0]
+    assert "round 1: rank 1 has skipped the round: no data" in leader.log[1]
+    assert "round 2: rank 1 has skipped the round: round.send() was not called" in leader.log[2]
+    assert "round 3: the frozen tensor 'first.bias' has changed" in leader.log[3]
+    assert [bool(line.get("skipped")) for line in read_rounds(Path("out"))] == [1, 1, 1, 0]
+
+
+def _forget_ddp(rank: int) -> None:
+    init_process_group()
+    network = Network()
+    optimizer = new_optimizer(network)
+    # comlad must not wait in the script's process group.
+    dist.distributed_c10d._set_pg_timeout(timedelta(milliseconds=1))
+
+    with comlad.join(network, keep_local=KEEP_LOCAL, evaluate=lambda _: {"score": rank}) as run:
+        for round in run:
+            train(network, optimizer, run.device)
+            round.send(samples=24)
+
+
+def test_warns_once_of_ranks_that_train_or_evaluate_separately() -> None:
+    leader, other = run_site(_forget_ddp)
+
+    assert errors_of([leader, other]) == ["", ""]
+    assert len(leader.log) == 2
+    assert "the ranks have trained different values of 'first.weight'" in leader.log[0]
+    assert "the metric 'score' is 1 on rank 1, but 0 on rank 0" in leader.log[1]
+
+
+def _fail(rank: int, fault: str, failing_rank: int) -> None:
+    """One rank has a fault. The other ranks continue, and enter the next collective."""
+    init_process_group()
+    network = Network()
+    model = wrap(network, "ddp")
+    optimizer = new_optimizer(model)
+    own_fault = fault if rank == failing_rank else ""
+    if own_fault == "tensor":
+        network.register_buffer("extra", torch.zeros(1))
+    evaluate = rank_script.evaluate if own_fault == "evaluate" else None
+
+    with comlad.join(network, keep_local=KEEP_LOCAL, evaluate=evaluate) as run:
+        for round in run:
+            if own_fault == "raise":
+                raise ValueError("the disk is full")
+            train(model, optimizer, run.device)
+            if own_fault == "break":
+                break
+            if own_fault == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            round.send(samples=12 if own_fault == "samples" else 24)
+
+
+@pytest.mark.parametrize("failing_rank", [0, 1])
+def test_an_exception_reaches_the_ranks_that_wait_in_a_training_collective(
+    failing_rank: int,
+) -> None:
+    outcomes = run_site(_fail, "raise", failing_rank, size=3)
+
+    assert outcomes.pop(failing_rank).error == "ValueError: the disk is full"
+    message = f"rank {failing_rank} has failed: ValueError: the disk is full"
+    for outcome in outcomes:
+        assert outcome.error == f"ComladError: {message}"
+        assert f"comlad: {message}" in outcome.log  # in case the launcher kills this rank
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("tensor", "the server's model lacks the tensor 'extra'"),
+        ("evaluate", "ranks 0 and 1 pass different arguments to comlad.join"),
+        ("samples", "samples is 24 on rank 0, but 12 on rank 1"),
+    ],
+)
+def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, message: str) -> None:
+    outcomes = run_site(_fail, fault, 1)
+
+    assert all(message in error for error in errors_of(outcomes)), outcomes
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("break", "rank 1 has failed: it left the loop before the run was over"),
+        ("kill", "another rank of this site has exited"),
+    ],
+)
+def test_does_not_wait_for_a_rank_that_has_left(fault: str, message: str) -> None:
+    leader, _ = run_site(_fail, fault, 1)
+
+    assert message in leader.error
+
+
+def _join(rank: int, options: list[dict[str, Any] | None]) -> None:
+    """Join with this rank's options, or wait in a collective if it has none."""
+    from comlad_device.script.ranks import _roll_call
+
+    init_process_group()
+    own = options[rank]
+    if None in options:
+        _roll_call._TIMEOUT_S = 0.5
+        _roll_call._FIRST_WARNING_S = 0.0
+    if own is None:
+        dist.barrier()
+    else:
+        comlad.join(Network(), **own)
+
+
+def test_all_ranks_raise_the_reason_why_rank_0_cannot_connect() -> None:
+    options = {"server": free_address(), "device": 0, "connect_timeout": 0.1}
+
+    leader, other = run_ranks(_join, [options, options])
+
+    assert options["server"] in leader.error
+    assert other.error == leader.error
+
+
+@pytest.mark.parametrize("absent", [0, 1])
+def test_names_the_rank_that_does_not_join(absent: int) -> None:
+    options = [None if rank == absent else {} for rank in (0, 1)]
+
+    present = run_ranks(_join, options)[1 - absent]
+
+    assert f"rank {absent} has not called comlad.join" in present.log[0]
+    assert present.error.startswith(f"ComladError: rank {absent} has not called comlad.join")
+
+
+def test_refuses_a_gpu_index_as_the_device() -> None:
+    errors = errors_of(run_ranks(_join, [{"device": 0}, {"device": 1}]))
+
+    assert all("`device` is its ID, not a GPU" in error for error in errors), errors
+
+
+def _initialize_late(rank: int, devices: list[int], wrapper: str) -> Any:
+    network = Network()
+    optimizer = new_optimizer(network)
+    model = None
+
+    with comlad.join(network, keep_local=KEEP_LOCAL, device=devices[rank]) as run:
+        for round in run:
+            if wrapper and model is None:
+                init_process_group()
+                model = wrap(network, wrapper)
+            if model is not None:
+                train(model, optimizer, run.device)
+            round.send(samples=24)
+    return run.device
+
+
+def run_late(devices: list[int], wrapper: str) -> list[Outcome]:
+    with server_for(count=len(set(devices))) as server:
+        variables = {"COMLAD_SERVER": server.address}
+        outcomes = run_ranks(_initialize_late, devices, wrapper, variables=variables)
+        if not any(errors_of(outcomes)):
+            server.finish()
+    return outcomes
+
+
+def test_ranks_may_initialize_their_process_group_after_joining() -> None:
+    outcomes = run_late(devices=[0, 0], wrapper="ddp")
+
+    assert outcomes == [Outcome(0, "", [])] * 2
+    expected = rank_script.fedavg_by_hand(count=1, rounds=2)[0]
+    assert_close(load_file("out/model.safetensors"), expected)
+
+
+def test_processes_with_different_devices_and_no_process_group_are_separate_sites() -> None:
+    outcomes = run_late(devices=[0, 1], wrapper="")
+
+    assert [(outcome.value, outcome.error) for outcome in outcomes] == [(0, ""), (1, "")]
+
+
+def test_separate_sites_must_not_train_together() -> None:
+    errors = errors_of(run_late(devices=[0, 1], wrapper="ddp"))
+
+    assert all("joined alone, but now trains as one of 2 ranks" in error for error in errors), (
+        errors
+    )
