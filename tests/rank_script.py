@@ -120,9 +120,10 @@ def main(wrapper: str, blocking_round: str = "") -> None:
     model = wrap(network, wrapper)
     optimizer = new_optimizer(model)
 
-    with comlad.join(model, evaluate=evaluate, keep_local=KEEP_LOCAL) as run:
+    state = {"optimizer": optimizer}
+    with comlad.join(model, evaluate=evaluate, keep_local=KEEP_LOCAL, state=state) as run:
         for round in run:
-            train(model, optimizer, run.device)
+            train(model, optimizer, run.device, steps=run.config["steps"])
             if str(round.number) == blocking_round:
                 Path(f"blocked-{run.device}-{dist.get_rank()}").write_text(str(os.getpid()))
                 time.sleep(1000)

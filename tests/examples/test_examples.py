@@ -96,6 +96,11 @@ def test_private_heads_stay_on_their_sites(tmp_path: Path) -> None:
 
 
 @pytest.mark.examples
+def test_fsdp_learns_on_two_ranks_per_site(tmp_path: Path) -> None:
+    assert train("fsdp", tmp_path)["accuracy"] > 0.8
+
+
+@pytest.mark.examples
 def test_monai_unet_learns_to_segment(tmp_path: Path) -> None:
     metrics = train("monai-unet", tmp_path, "rounds=4", TWO_DEVICES)
 

@@ -45,6 +45,7 @@ def server_for(count: int = 1, rounds: int = 2) -> Iterator[Server]:
             "deadline_s": 3 * PATIENCE_S,
             "max_skipped": 1,
         },
+        "script": {"steps": 3},
         "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
     }
     with serving(tables, Path.cwd()) as server:
@@ -111,8 +112,7 @@ def test_ddp_and_fsdp_match_fedavg_by_hand_after_both_sites_are_killed() -> None
         for rank in (0, 1):
             assert_close(torch.load(f"final-{device}-{rank}.pt"), network)
     scores = [rank_script.evaluate(network.eval())["mse"] for network in expected]
-    score = (24 * scores[0] + 36 * scores[1]) / 60
-    assert summary["sites"]["metrics"]["mse"] == pytest.approx(score, rel=1e-5)
+    assert summary["sites"]["metrics"]["mse"] == pytest.approx(sum(scores) / 2, rel=1e-5)
 
 
 def _train_hybrid_shards(rank: int) -> Any:
