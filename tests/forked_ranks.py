@@ -1,4 +1,4 @@
-"""Run a function on several gloo ranks, which are forked from one process that has loaded PyTorch."""
+"""Run a function on several gloo ranks, which are forked after one import of PyTorch."""
 
 import logging
 import multiprocessing

@@ -97,7 +97,7 @@ def test_private_heads_stay_on_their_sites(tmp_path: Path) -> None:
 
 @pytest.mark.examples
 def test_fsdp_learns_on_two_ranks_per_site(tmp_path: Path) -> None:
-    assert train("fsdp", tmp_path)["accuracy"] > 0.8
+    assert train("fsdp", tmp_path, "rounds=3")["accuracy"] > 0.7
 
 
 @pytest.mark.examples

@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -20,11 +20,14 @@ import comlad
 
 with suppress(ImportError):  # the tests are then skipped
     import rank_script
+    import rank_stacks
     import torch
     import torch.distributed as dist
     from rank_script import KEEP_LOCAL, Network, new_optimizer, train, wrap
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
+
+TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
 @pytest.fixture(autouse=True)
@@ -66,22 +69,27 @@ def errors_of(outcomes: list[Outcome]) -> list[str]:
     return [outcome.error for outcome in outcomes]
 
 
-def assert_close(tensors: dict[str, Any], network: Any) -> None:
+def assert_close(tensors: dict[str, Any], expected: dict[str, Any]) -> None:
+    assert tensors
     for name, tensor in tensors.items():
-        expected = network.state_dict()[name]
-        torch.testing.assert_close(torch.as_tensor(tensor), expected, rtol=0, atol=1e-6, msg=name)
+        torch.testing.assert_close(torch.as_tensor(tensor), expected[name], rtol=0, atol=1e-6)
+
+
+def torchrun(
+    address: str, device: int, *arguments: str
+) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    """Site 0 starts torchrun directly, and site 1 starts it through comlad-device."""
+    command = [*TORCHRUN, rank_script.__file__, *arguments]
+    if device == 1:
+        command = ["-m", "comlad_device", "--", sys.executable, *command]
+    return site(address, device, command)
 
 
 @contextmanager
-def torchrun(address: str, device: int, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Site 0 starts torchrun directly, and site 1 starts it through comlad-device."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    command += [rank_script.__file__, *arguments]
-    if device == 1:
-        command = [sys.executable, "-m", "comlad_device", "--", *command]
-
+def site(address: str, device: int, arguments: list[str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Run Python with these arguments, and kill all of its processes at the end of the block."""
     variables = {**os.environ, "COMLAD_SERVER": address, "COMLAD_DEVICE": str(device)}
-    with subprocess.Popen(command, env=variables) as process:
+    with subprocess.Popen([sys.executable, *arguments], env=variables) as process:
         try:
             yield process
         finally:
@@ -102,17 +110,34 @@ def test_ddp_and_fsdp_match_fedavg_by_hand_after_both_sites_are_killed() -> None
             wait_until(lambda: server.rounds_closed() > 0, "the first round")
             wait_until(lambda: len(list(Path().glob("blocked-*"))) == 4, "the third round")
         with torchrun(server.address, 0, "ddp") as ddp, torchrun(server.address, 1, "fsdp") as fsdp:
-            statuses = [site.wait(2 * PATIENCE_S) for site in (ddp, fsdp)]
+            statuses = [job.wait(2 * PATIENCE_S) for job in (ddp, fsdp)]
         summary = server.finish()
 
     expected = rank_script.fedavg_by_hand(count=2, rounds=4)
     assert statuses == [0, 0]
-    assert_close(load_file("out/model.safetensors"), expected[0])
+    assert_close(load_file("out/model.safetensors"), expected[0].state_dict())
     for device, network in enumerate(expected):
         for rank in (0, 1):
-            assert_close(torch.load(f"final-{device}-{rank}.pt"), network)
+            assert_close(torch.load(f"final-{device}-{rank}.pt"), network.state_dict())
     scores = [rank_script.evaluate(network.eval())["mse"] for network in expected]
     assert summary["sites"]["metrics"]["mse"] == pytest.approx(sum(scores) / 2, rel=1e-5)
+
+
+@pytest.mark.examples
+@pytest.mark.parametrize("stack", ["lightning", "accelerate", "trainer"])
+def test_a_library_on_two_ranks_matches_fedavg_by_hand(stack: str) -> None:
+    comlad.save_initial(rank_stacks.Regression(), "initial.safetensors")
+    commands = [[rank_stacks.__file__, "plain"], [*TORCHRUN, rank_stacks.__file__, stack]]
+
+    with server_for(count=2) as server, ExitStack() as sites:
+        processes = [
+            sites.enter_context(site(server.address, device, command))
+            for device, command in enumerate(commands)
+        ]
+        assert [process.wait(3 * PATIENCE_S) for process in processes] == [0, 0]
+        server.finish()
+
+    assert_close(load_file("out/model.safetensors"), rank_stacks.fedavg_by_hand(count=2, rounds=2))
 
 
 def _train_hybrid_shards(rank: int) -> Any:
@@ -134,12 +159,40 @@ def _train_hybrid_shards(rank: int) -> Any:
 def test_hybrid_shards_are_saved_and_trained_like_the_plain_model() -> None:
     outcomes = run_site(_train_hybrid_shards, size=4)
 
-    expected = rank_script.fedavg_by_hand(count=1, rounds=2, ranks=4)[0]
+    expected = rank_script.fedavg_by_hand(count=1, rounds=2, ranks=4)[0].state_dict()
     for outcome in outcomes:
         assert (outcome.error, outcome.log) == ("", [])
         assert_close(outcome.value, expected)
     assert [path.name for path in Path().glob("sharded-*")] == ["sharded-0.safetensors"]
     assert Path("sharded-0.safetensors").read_bytes() == Path("initial.safetensors").read_bytes()
+
+
+def _count_rounds(rank: int, last_round: int) -> list[tuple[int, int]]:
+    init_process_group()
+    state = {"count": 100 * rank}
+
+    counts = []
+    with comlad.join(Network(), keep_local=KEEP_LOCAL, state=state) as run:
+        for round in run:
+            counts.append((round.number, state["count"]))
+            if round.number == last_round:
+                break
+            state["count"] += 1
+            round.send(samples=24)
+    return counts
+
+
+def test_each_rank_gets_its_own_state_back_unless_the_number_of_ranks_changes() -> None:
+    with server_for(rounds=3) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        run_ranks(_count_rounds, 1, variables=variables)
+        same = run_ranks(_count_rounds, 2, variables=variables)
+        grown = run_ranks(_count_rounds, 3, variables=variables, size=3)
+        summary = server.finish()
+
+    assert [outcome.value for outcome in same] == [[(1, 1), (2, 2)], [(1, 101), (2, 102)]]
+    assert [outcome.value for outcome in grown] == [[(2, 0)], [(2, 100)], [(2, 200)]]
+    assert summary["lost_states"]
 
 
 def _end_rounds_differently(rank: int) -> list[int]:
@@ -330,7 +383,7 @@ def test_ranks_may_initialize_their_process_group_after_joining() -> None:
     outcomes = run_late(devices=[0, 0], wrapper="ddp")
 
     assert outcomes == [Outcome(0, "", [])] * 2
-    expected = rank_script.fedavg_by_hand(count=1, rounds=2)[0]
+    expected = rank_script.fedavg_by_hand(count=1, rounds=2)[0].state_dict()
     assert_close(load_file("out/model.safetensors"), expected)
 
 

@@ -110,6 +110,16 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
         time.sleep(_POLL_S)
 
 
+def kill_descendants(pid: int) -> None:
+    """Kill all descendants of a process, including those that run in their own session."""
+    import psutil
+
+    with suppress(psutil.Error):
+        for process in psutil.Process(pid).children(recursive=True):
+            with suppress(psutil.Error):
+                process.kill()
+
+
 def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Process]":
     """The running processes that are marked or `known`, and their descendants."""
     import psutil

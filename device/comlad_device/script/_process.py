@@ -18,6 +18,7 @@ from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
 from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
+from comlad.process.watchdog import kill_descendants
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script._facts import Readings, RunFacts
@@ -258,6 +259,8 @@ class ScriptProcess:
         self.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_GRACE_S)
+        if self._process.returncode is None:  # torchrun's ranks would outlive their launcher
+            kill_descendants(self._process.pid)
         self.terminate(getattr(signal, "SIGKILL", signal.SIGTERM))
 
     def terminate(self, number: int = signal.SIGTERM) -> None:

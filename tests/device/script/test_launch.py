@@ -1,0 +1,99 @@
+"""Which processes count as ranks of one site. tests/integration/test_ranks.py starts real ranks."""
+
+import os
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+from cluster import wait_until
+
+from comlad.coordinator import Devices
+from comlad.errors import ComladError, ConfigError
+from comlad_deploy.scripts import script_environment
+from comlad_device.script import ScriptProcess, _process
+from comlad_device.script._channel import INVITATION, listen
+from comlad_device.script._launch import find_site
+from comlad_device.script._site import Site
+
+TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+UNINITIALIZED = SimpleNamespace(is_available=lambda: True, is_initialized=lambda: False)
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"SLURM_PROCID": "1", "SLURM_NTASKS": "4"},
+        {"OMPI_COMM_WORLD_RANK": "1", "OMPI_COMM_WORLD_SIZE": "4", "PMI_SIZE": "4"},
+        {"RANK": "1", "WORLD_SIZE": "4"},
+        TORCHRUN | {"RANK": "0", "WORLD_SIZE": "1"},
+    ],
+)
+def test_tasks_of_a_scheduler_are_separate_sites(
+    variables: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "torch.distributed", UNINITIALIZED)
+    monkeypatch.setattr(os, "environ", variables)
+
+    assert type(find_site({})) is Site
+
+
+def test_does_not_import_pytorch_for_a_script_that_has_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "torch.distributed", raising=False)
+    monkeypatch.setattr(os, "environ", TORCHRUN)
+
+    assert type(find_site({})) is Site
+    assert "torch.distributed" not in sys.modules
+
+
+def test_refuses_a_rank_that_lightning_has_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch.distributed", UNINITIALIZED)
+    monkeypatch.setattr(os, "environ", {"LOCAL_RANK": "1", "NODE_RANK": "0", "WORLD_SIZE": "2"})
+
+    with pytest.raises(ConfigError, match="start the script with torchrun"):
+        find_site({})
+
+
+def test_scripts_are_not_ranks_of_the_job_that_runs_comlad(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch.distributed", UNINITIALIZED)
+    monkeypatch.setattr(os, "environ", TORCHRUN)
+    monkeypatch.setattr(os, "environ", script_environment(Devices(count=2), 1))
+
+    assert type(find_site({})) is Site
+
+
+def test_explains_an_invitation_that_was_already_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    listener, invitation = listen()
+    listener.close()
+    monkeypatch.setenv(INVITATION, invitation)
+
+    with pytest.raises(ComladError, match="It accepts one connection"):
+        Site().connect(ExitStack())
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no sessions")
+def test_a_killed_launcher_leaves_no_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    launcher = """if True:
+        import pathlib, signal, subprocess
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        rank = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+        pathlib.Path("pid").write_text(str(rank.pid))
+        signal.pause()
+    """
+    monkeypatch.setattr(_process, "_GRACE_S", 0.01)
+    script = ScriptProcess([sys.executable, "-c", launcher], cwd=tmp_path)
+    pid_file = tmp_path / "pid"
+    wait_until(lambda: pid_file.exists() and bool(pid_file.read_text()), "the rank")
+    rank = psutil.Process(int(pid_file.read_text()))
+
+    script.stop("the run has stopped")
+
+    def has_exited() -> bool:
+        try:
+            return bool(rank.status() == psutil.STATUS_ZOMBIE)
+        except psutil.NoSuchProcess:
+            return True
+
+    wait_until(has_exited, "the exit of the rank")
