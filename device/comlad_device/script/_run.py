@@ -271,7 +271,7 @@ class Run:
 
         message = self._site.receive()
         if message.event != "best":
-            logger.warning("comlad: device %d: %s", self.device, _NO_BEST_MODEL)
+            self._warn(_NO_BEST_MODEL)
             return None
         self._load(*message.vectors)
         return int(message.fields["rounds"])

@@ -50,11 +50,9 @@ def test_ddp_and_compile_add_nothing_to_the_names() -> None:
 
 
 def test_refuses_fsdp1() -> None:
-    options: Any = {
-        "device_id": torch.device("cpu"),
-        "sharding_strategy": ShardingStrategy.NO_SHARD,
-    }
-    model = FullyShardedDataParallel(nn.Linear(2, 2), **options)
+    model = FullyShardedDataParallel(
+        nn.Linear(2, 2), device_id=torch.device("cpu"), sharding_strategy=ShardingStrategy.NO_SHARD
+    )
 
     with pytest.raises(ConfigError, match="use fully_shard"):
         ModelTensors(model, [])
