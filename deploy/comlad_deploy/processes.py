@@ -32,7 +32,7 @@ from comlad.runs import RunReader, read_summary, skipped_too_many
 from comlad_deploy import _subprocesses
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
-from comlad_device import SCRIPT_FAILED
+from comlad_device import SCRIPT_FAILED, SHARES_GROUP
 from comlad_server.audit_files import read_findings
 from comlad_server.result_files import write_experiment_file
 
@@ -247,6 +247,7 @@ class _Cluster:
             "no_grpc_proxy": host,  # never reach the local server through a proxy
             # Disable the cache, so that every run sends the same number of bytes during setup.
             "COMLAD_CACHE": "none",
+            SHARES_GROUP: "1",
         }
         if not device.program:  # an external command cannot be given our options
             variables["COMLAD_DEVICE"] = format_ids(device.ids)

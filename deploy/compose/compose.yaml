@@ -24,6 +24,7 @@ x-device: &device
   depends_on:
     keys: {condition: service_completed_successfully}
   restart: on-failure:5
+  stop_grace_period: 2m  # time for a training script to save
   mem_limit: ${DEVICE_MEMORY:-128m}
   environment: &attack
     BYZANTINE: ${BYZANTINE-0,4,6}

@@ -5,7 +5,7 @@ With --keep-running, these rules apply:
 - A script is started only once a server has admitted the device to a run that needs one.
 - A finished run is not joined again, unless it is resumed with more rounds.
 - No failure ends the process, because the server's operator may fix its cause. The exception is
-  --connect-timeout.
+  --connect-timeout. A termination signal ends it for good, once its script has exited.
 """
 
 import asyncio
@@ -40,16 +40,18 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
 
     Raises:
         NoServerError: The server was unreachable for the client's `connect_timeout_s`.
+        ScriptError: A signal has closed `scripts`.
     """
     logger.info("waiting for a run at %s", client.server)
     pause_s = 0.0
-    while True:
+    while not scripts.is_closed:
         started = monotonic()
         earlier_run = client.run_id
         try:
             await _join_next_run(client, scripts)
         except Exception as error:
-            if isinstance(error, NoServerError) and client.connect_timeout_s is not None:
+            has_timed_out = isinstance(error, NoServerError) and bool(client.connect_timeout_s)
+            if has_timed_out or scripts.is_closed:
                 raise
             if client.run_id != earlier_run or monotonic() - started >= _STABLE_S:
                 pause_s = 0.0
@@ -59,6 +61,7 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
             pause_s = 0.0
             await asyncio.sleep(_POLL_S * random.uniform(1, 2))
         client.reset()
+    raise ScriptError("the device is stopping")
 
 
 def describe_failure(error: Exception, server: str) -> str:

@@ -5,8 +5,8 @@ import logging
 import os
 import sys
 from argparse import SUPPRESS, ArgumentParser, Namespace
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -31,10 +31,11 @@ from comlad.process.logs import add_log_options, report_error, start_logging
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import CongestionControl, add_congestion_option
 from comlad.process.watchdog import watchdog
-from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
+from comlad_device import ATTACK_FAILED, INTERRUPTED, SCRIPT_FAILED, SHARES_GROUP
 from comlad_device._diagnosis import warn_before_expiry
 from comlad_device._ledger import Ledger
 from comlad_device._pacing import Slowdown
+from comlad_device._signals import SignalForwarder, ignoring_signals
 from comlad_device.script import ScriptError, ScriptLauncher
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
@@ -46,8 +47,6 @@ except ImportError:  # uvloop does not support Windows
     from asyncio import new_event_loop  # type: ignore[assignment]
 
 logger = logging.getLogger(__name__)
-
-_INTERRUPTED = 130  # the exit status that shells use for Ctrl-C
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -323,13 +322,15 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         return_freed_memory()
         keep_freed_memory()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_run_until_signal(client, scripts))
+            runner.run(_run_until_signal(client, scripts, options))
     except KeyboardInterrupt:
-        sys.exit(_INTERRUPTED)
+        sys.exit(INTERRUPTED)
     except Exception as error:
         logger.debug("failed", exc_info=True)
         reason = describe_failure(error, options.server)
         scripts.stop(reason)
+        if scripts.is_closed:  # the script has left because of a signal
+            sys.exit(INTERRUPTED)
         if not options.for_parent:  # otherwise the script raises the error
             report_error(program, reason, options.log_format)
         sys.exit(_exit_status(error, has_started=client is not None))
@@ -338,10 +339,22 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
 
 
 def _script_launcher(options: Namespace, cleanup: ExitStack) -> ScriptLauncher:
+    """Create the launcher of the script, and forward signals to the script until `cleanup`."""
     variables = {"COMLAD_DEVICE": options.device} if options.device else {}
-    if options.command:
-        variables |= cleanup.enter_context(watchdog())
-    return ScriptLauncher(options.command, variables)
+    if not _forwards_signals(options):
+        cleanup.enter_context(ignoring_signals(terminations=False))
+        return ScriptLauncher(options.command, variables)
+
+    marking = cleanup.enter_context(watchdog())
+    (marker,) = marking
+    shares_group = os.environ.get(SHARES_GROUP) == "1"
+    scripts = ScriptLauncher(options.command, variables | marking, in_new_session=not shares_group)
+    cleanup.enter_context(SignalForwarder(scripts, marker).forwarding())
+    return scripts
+
+
+def _forwards_signals(options: Namespace) -> bool:
+    return bool(options.command) and hasattr(os, "killpg")  # Windows cannot send signals
 
 
 def _exit_status(error: Exception, *, has_started: bool) -> int:
@@ -382,18 +395,11 @@ def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
             setattr(options, name, Path(value) if name == "keys" else value)
 
 
-async def _run_until_signal(client: "Client", scripts: ScriptLauncher) -> None:
+async def _run_until_signal(client: "Client", scripts: ScriptLauncher, options: Namespace) -> None:
     from comlad_device._participation import join_one_run, keep_running
 
-    def stop(_: object) -> None:
-        # Exiting immediately is safe, because a device saves its state before each reply.
-        script = scripts.current
-        if script is not None:
-            script.terminate()
-        os._exit(_INTERRUPTED)
-
     take_part = keep_running if client.keeps_running else join_one_run
-    with exit_in_time(_INTERRUPTED, stop=stop), handle_signals():
+    with _handling_terminations(scripts, options):
         tasks = []
         if client.keys:
             tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
@@ -403,3 +409,24 @@ async def _run_until_signal(client: "Client", scripts: ScriptLauncher) -> None:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@contextmanager
+def _handling_terminations(scripts: ScriptLauncher, options: Namespace) -> Iterator[None]:
+    """Exit on a termination signal, unless a script decides when the device ends."""
+
+    def stop(_: object) -> None:
+        # Exiting immediately is safe, because a device saves its state before each reply.
+        script = scripts.current
+        if script is not None:
+            script.terminate()
+        os._exit(INTERRUPTED)
+
+    if _forwards_signals(options):
+        yield
+    elif options.for_parent:  # a signal to the whole job reaches the script too
+        with ignoring_signals(terminations=True):
+            yield
+    else:
+        with exit_in_time(INTERRUPTED, stop=stop), handle_signals():
+            yield

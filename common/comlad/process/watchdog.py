@@ -28,7 +28,8 @@ if TYPE_CHECKING:  # only the watchdog process needs it
 _GRACE_S = 10.0
 _POLL_S = 0.1
 # A shell waits for the pipe to close and only then starts Python, which needs far more memory.
-_WAIT_SCRIPT = 'read -r line; exec "$@"'
+# It must survive the warning that a scheduler sends to all processes of a job.
+_WAIT_SCRIPT = 'trap "" USR1 USR2; read -r line; exec "$@"'
 
 
 @contextmanager
@@ -118,6 +119,11 @@ def kill_descendants(pid: int) -> None:
         for process in psutil.Process(pid).children(recursive=True):
             with suppress(psutil.Error):
                 process.kill()
+
+
+def marked_processes(marker: str) -> "set[psutil.Process]":
+    """The running processes that have the environment variable `marker`, and their descendants."""
+    return _find_running(marker, known=set())
 
 
 def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Process]":

@@ -30,6 +30,7 @@ x-device: &device
     keys: {condition: service_completed_successfully}
     data: {condition: service_completed_successfully}
   restart: on-failure:5
+  stop_grace_period: 2m  # time for a training script to save
   mem_limit: ${DEVICE_MEMORY:-128m}
   environment: &attack
     BYZANTINE: ${BYZANTINE-0,4,6}

@@ -28,9 +28,11 @@ Either side may send "error" with a reason instead, and then closes the channel.
 
 import json
 import os
+import socket
 from collections.abc import Sequence
 from multiprocessing.connection import Client, Connection, Listener
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import numpy as np
 
@@ -58,7 +60,7 @@ class ScriptChannel:
     @classmethod
     def connect(cls, invitation: str) -> "ScriptChannel":
         """Connect to the listener that `listen` returned together with this invitation."""
-        key, _, encoded_address = invitation.partition(" ")
+        key, _, encoded_address = invitation.split(" ", maxsplit=2)
         address = json.loads(encoded_address)
         if not isinstance(address, str):  # a host and a port, where Unix sockets are unavailable
             address = tuple(address)
@@ -86,7 +88,17 @@ class ScriptChannel:
 
 
 def listen() -> tuple[Listener, str]:
-    """Create a local socket or pipe, and an invitation with its address and its secret key."""
+    """Create a local socket or pipe, and an invitation with its secret key, host and address."""
     key = os.urandom(16)
     listener = Listener(authkey=key)
-    return listener, f"{key.hex()} {json.dumps(listener.address)}"
+    return listener, f"{key.hex()} {local_host()} {json.dumps(listener.address)}"
+
+
+def local_host() -> str:
+    """The name of this host, as it appears in an invitation."""
+    return quote(socket.gethostname())
+
+
+def host_of(invitation: str) -> str:
+    """The name of the host that has issued an invitation."""
+    return invitation.split(" ")[1]

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from threading import Lock
 from typing import Any
 
 from comlad.errors import ConfigError
@@ -12,18 +13,33 @@ from comlad_device.script._process import ScriptError, ScriptProcess
 
 
 class ScriptLauncher:
-    """Owns the one script that a device runs at a time. The arguments are as in `ScriptProcess`.
+    """Owns the one script that a device runs at a time.
+
+    Args:
+        command: As in `ScriptProcess`.
+        variables: As in `ScriptProcess`.
+        in_new_session: Keep the scripts out of reach of signals to this process's group.
 
     Attributes:
+        is_closed: True once `close` has been called.
         current: The running script; None before `start` and after `stop` or `wait`.
         join_options: The arguments that the latest script passed to `comlad.join`.
         failure: Completes with the reason if the current script leaves its run. It stays the same
             when `start` replaces a script.
     """
 
-    def __init__(self, command: Sequence[str] = (), variables: Mapping[str, str] = {}) -> None:
+    def __init__(
+        self,
+        command: Sequence[str] = (),
+        variables: Mapping[str, str] = {},
+        *,
+        in_new_session: bool = False,
+    ) -> None:
         self._command = command
         self._variables = variables
+        self._options = {"start_new_session": True} if in_new_session else {}
+        self._starting = Lock()  # `close` is called from a different thread
+        self.is_closed = False
         self.current: ScriptProcess | None = None
         self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
         self.join_options: dict[str, Any] = {}
@@ -40,11 +56,14 @@ class ScriptLauncher:
 
         Raises:
             ConfigError: The command cannot be started.
-            ScriptError: The script exited before it called `comlad.join`.
+            ScriptError: The script exited before it called `comlad.join`, or `close` was called.
         """
         self._end_current("a fresh script replaces this one")
-        script = ScriptProcess(self._command, self._variables)
-        self.current = script
+        with self._starting:
+            if self.is_closed:
+                raise ScriptError("the device is stopping")
+            script = ScriptProcess(self._command, self._variables, **self._options)
+            self.current = script
         self._watched = script
         script.failure.add_done_callback(partial(self._report_failure, script))
         self.join_options = script.join_options()
@@ -65,6 +84,18 @@ class ScriptLauncher:
         self._end_current(reason)
         self.failure = _new_failure()
 
+    def close(self) -> None:
+        """Start no further script, and never kill the current one, which has been told to exit."""
+        with self._starting:
+            self.is_closed = True
+        self.allow_time_to_save()
+
+    def allow_time_to_save(self) -> None:
+        """Note that the script was sent a signal, after which it may leave its loop and save."""
+        script = self.current
+        if script is not None:
+            script.may_be_saving = True
+
     def _end_current(self, reason: str) -> None:
         script = self.current
         if script is None:
@@ -73,7 +104,10 @@ class ScriptLauncher:
         if script.has_final_model:  # it may still be saving that model
             with suppress(ScriptError):
                 script.wait()
-        script.stop(reason)
+        if self.is_closed:
+            script.raise_in_script(reason)
+        else:
+            script.stop(reason)
         self.current = None
 
     def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:

@@ -86,6 +86,7 @@ class ScriptProcess:
         self.wants_best = False  # true while the script waits in `run.load_best`
         self.evaluation_every = 1  # the rounds between two calls of the script's `evaluate`
         self._evaluates = False  # true if the script has passed `evaluate=`
+        self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
         self._kill = os.kill
         if "start_new_session" in options:
             self._kill = getattr(os, "killpg", os.kill)  # Windows has no process groups
@@ -233,7 +234,7 @@ class ScriptProcess:
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
         self.send_best(None)  # the server may have vanished before it named the best model
-        self._raise_in_script("the run is over, but this device has not received the final model")
+        self.raise_in_script("the run is over, but this device has not received the final model")
         if self._process is None:
             return
 
@@ -252,8 +253,10 @@ class ScriptProcess:
         process is sent the `reason`, and raises it as an error.
         """
         if self._process is None:
-            self._raise_in_script(reason)
+            self.raise_in_script(reason)
             return
+        if self.may_be_saving and self.failure.done():
+            self._process.wait()
         with suppress(subprocess.TimeoutExpired):  # a script that has left may still be writing
             self._process.wait(_GRACE_S if self.failure.done() or self._is_outdated else 0)
         self.terminate()
@@ -285,7 +288,8 @@ class ScriptProcess:
     def _still_waiting(self) -> None:
         """Called regularly while this process waits for the script; it may raise to give up."""
 
-    def _raise_in_script(self, reason: str) -> None:
+    def raise_in_script(self, reason: str) -> None:
+        """Make the script raise an error when it next waits for a round."""
         if not self.has_final_model:
             self._send("error", reason=reason)
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from comlad.errors import ComladError
 from comlad.tensors import Array, Shapes, total_size
-from comlad_device.script._channel import INVITATION, Message, ScriptChannel
+from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
 from comlad_device.script._tensors import ModelTensors
 
 T = TypeVar("T")
@@ -29,8 +29,9 @@ T = TypeVar("T")
 _EXIT_S = 30.0
 _UNUSABLE_INVITATION = (
     "cannot connect to the comlad process that has started this script. It accepts one connection, "
-    "from its own host. Ranks of one site must import torch before comlad.join, and rank 0 must "
-    "run on that host. To use --max-restarts, run torchrun without comlad-device"
+    "from its own host and container, so run comlad-device inside srun, ssh or docker instead of "
+    "around it. Ranks of one site must import torch before comlad.join, and rank 0 must run on "
+    "that host. To use --max-restarts, run torchrun without comlad-device"
 )
 
 
@@ -135,12 +136,24 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
     try:
         channel = ScriptChannel.connect(invitation)
     except (EOFError, OSError) as error:
-        raise ComladError(_UNUSABLE_INVITATION, code="unavailable") from error
+        raise ComladError(_explain_unreachable(invitation), code="unavailable") from error
     cleanup.callback(channel.close)
     # Close the channel in forked workers, which would keep it open after the script is killed.
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=channel.close)
     return channel
+
+
+def _explain_unreachable(invitation: str) -> str:
+    device_host = host_of(invitation)
+    own_host = local_host()
+    if device_host == own_host:
+        return _UNUSABLE_INVITATION
+    return (
+        f"this script runs on {own_host}, but comlad-device runs on {device_host}; they must share "
+        "a host. Put the launcher first, as in `srun comlad-device ... -- python train.py`. If "
+        "this host cannot reach the server, set grpc_proxy or forward a port"
+    )
 
 
 def _start_device(cleanup: ExitStack) -> str:

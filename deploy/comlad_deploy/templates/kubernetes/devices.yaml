@@ -37,7 +37,7 @@ spec:
       restartPolicy: Never  # the Job creates a new pod with the same index
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 10
+      terminationGracePeriodSeconds: 120  # time for a training script to save
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
