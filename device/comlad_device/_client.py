@@ -209,6 +209,11 @@ class Client:
     def _has_script(self) -> bool:
         return self.script is not None or self.start_script is not None
 
+    async def deliver_last_reply(self) -> None:
+        """Let the server receive the reply that the script sent just before it left the run."""
+        if self.script is not None and self.script.has_answered:
+            await self._pending.flush()
+
     def reset(self) -> None:
         """Prepare another call of `run`, which starts a fresh script and reads the data again."""
         self.script = None

@@ -11,11 +11,13 @@ With --keep-running, these rules apply:
 import asyncio
 import logging
 import random
+from contextlib import suppress
 from time import monotonic
 from typing import Any
 
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad_device._client import Client
+from comlad_device._signals import DELIVERY_S
 from comlad_device.connection import NoServerError, ServerRefusedError
 from comlad_device.script import RunReplacedError, ScriptError, ScriptLauncher
 
@@ -89,6 +91,8 @@ async def _train(client: Client, scripts: ScriptLauncher) -> int:
         endings: list[asyncio.Future[Any]] = [work, failure]
         await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
         if failure.done():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(client.deliver_last_reply(), DELIVERY_S)
             raise ScriptError(failure.result())
         return work.result()
     finally:

@@ -61,6 +61,8 @@ class PendingReply:
 
     def __init__(self) -> None:
         self._reply: _StartedReply | None = None
+        self._stream: TrainStream | None = None  # on which the latest reply was sent
+        self._sending = asyncio.Lock()
         # The duration of the last computation. Rounds that use all samples (`full_round`) take
         # longer, so they are timed separately.
         self._last_duration_s: dict[bool, float] = {}
@@ -103,6 +105,17 @@ class PendingReply:
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
+        async with self._sending:
+            self._stream = stream
+            await self._send(stream, offset)
+
+    async def flush(self) -> None:
+        """Finish the current upload, and end its stream once the server has read all of it."""
+        async with self._sending:
+            if self._stream is not None:
+                await self._stream.close()
+
+    async def _send(self, stream: TrainStream, offset: int) -> None:
         assert self._reply is not None
         assignment, computation = self._reply
         if not await send_heartbeats_until_done(stream, computation):

@@ -97,6 +97,10 @@ class TrainStream:
         the server's final byte count, which would then differ from run to run.
         """
         await asyncio.wait([self.ended], timeout=_HALF_CLOSE_S)
+        await self.close()
+
+    async def close(self) -> None:
+        """Half-close the stream, and wait until the server has read it and ended it."""
         with suppress(grpc.aio.BaseError):  # the stream may end in the meantime
             await self._call.done_writing()  # sends nothing if it has already ended
         await self._wait_for_end()

@@ -41,7 +41,7 @@ _WARNINGS = ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU")
 # The time within which a signal to a whole job reaches all of its processes.
 _BROADCAST_S = 0.25
 # After the script has exited, the device has this long to deliver its last update.
-_DELIVERY_S = 60.0
+DELIVERY_S = 60.0
 _POLL_S = 0.05
 
 
@@ -121,7 +121,7 @@ class SignalForwarder:
             end_marked_processes(self._marker)  # any that the script has left behind
         finally:
             self._script_has_ended.set()
-        time.sleep(_DELIVERY_S)
+        time.sleep(DELIVERY_S)
         os._exit(INTERRUPTED)
 
 

@@ -229,8 +229,11 @@ class TallyPolicy:
 
     def _always_await_shortfall(self, cohort: Cohort) -> TooFew | None:
         """Require a reply from each device in [devices] always_await, even if it is empty."""
+        unanswered = [ReplyStatus.UNSENT, ReplyStatus.BUSY]
+        if self.devices.waits_without_limit:
+            unanswered.append(ReplyStatus.SILENT)  # as after the device's script was killed
         for device in self.devices.always_await:
-            if cohort.status(device) in (ReplyStatus.UNSENT, ReplyStatus.BUSY):
+            if cohort.status(device) in unanswered:
                 return TooFew(f"device {device} has not replied, and is in [devices] always_await")
         return None
 

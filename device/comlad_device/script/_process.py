@@ -86,6 +86,7 @@ class ScriptProcess:
         self.wants_best = False  # true while the script waits in `run.load_best`
         self.evaluation_every = 1  # the rounds between two calls of the script's `evaluate`
         self._evaluates = False  # true if the script has passed `evaluate=`
+        self.has_answered = False  # true once the reply to the latest round has arrived
         self.may_be_saving = False  # if true, `stop` never kills a script that has left its loop
         self._kill = os.kill
         if "start_new_session" in options:
@@ -169,6 +170,7 @@ class ScriptProcess:
         if self._task == task:
             return
         self._task = task
+        self.has_answered = False
         self._result = None
         self._restore_state()
 
@@ -338,6 +340,8 @@ class ScriptProcess:
                 self._channel = ScriptChannel(self._listener.accept())
             message = self._channel.receive()
             while message.event != "error":
+                if message.event == "reply":
+                    self.has_answered = True
                 if message.event == "outdated":
                     self._is_outdated = True
                 self._inbox.put(message)

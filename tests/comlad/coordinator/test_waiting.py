@@ -78,6 +78,20 @@ def test_a_skip_at_one_site_does_not_use_up_the_round_of_an_absent_site() -> Non
     assert driver.tally().devices == (0, 2)
 
 
+def test_waits_for_the_restart_of_a_script_whose_device_has_sent_an_empty_reply() -> None:
+    driver = Driver(3, too_few="wait", always_await=[2]).open()
+    driver.reply(0, 1)
+    driver.handle(events.Replied([(2,)]))
+    driver.leave(2)
+
+    assert driver.wait() is None
+    driver.join(2)
+    driver.reply(2)
+    driver.wait(0)
+
+    assert driver.tally().devices == (0, 1, 2)
+
+
 def test_stops_if_no_device_is_left_to_wait_for() -> None:
     driver = Driver(3, too_few="wait", quorum=3).open()
     driver.reply(0, 1)
