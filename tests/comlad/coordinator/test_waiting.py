@@ -168,3 +168,26 @@ def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     driver.handle(events.Revoked(2, "stolen"))
 
     assert driver.proceeds_at() == 5
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_awaited"),
+    [
+        ({"tolerate": 0}, True),
+        ({"tolerate": 1}, False),
+        ({"tolerate": 1, "always_await": [4]}, True),
+    ],
+    ids=str,
+)
+def test_a_much_slower_site_is_awaited_or_reported(
+    settings: dict[str, Any], is_awaited: bool
+) -> None:
+    driver = Driver(5, **settings).open()
+    driver.wait(1)
+    driver.reply(0, 1, 2, 3)
+
+    closed_at = driver.work(4, seconds=90, computes=True)
+
+    reported = [notice.devices for notice in driver.actions(events.DeadlineMissed)]
+    assert (closed_at == math.inf) == is_awaited
+    assert reported == ([] if is_awaited else [[4]])
