@@ -84,7 +84,7 @@ def test_a_script_gets_each_signal_once_and_delivers_its_last_update(
     with job(device_command(server, *arguments), until="training-1") as device:
         device.send_signal(signal.SIGUSR2)  # for which the script has no handler
         device.send_signal(signal.SIGUSR1)
-        wait_until(signals, "the warning")
+        wait_until(Path("signals").exists, "the warning")
         os.killpg(device.pid, signal.SIGINT)  # as a terminal sends Ctrl-C
         wait_until(lambda: len(signals()) > 1, "the termination")
         Path("train").touch()
@@ -106,7 +106,7 @@ def test_a_signal_to_the_whole_job_arrives_once(
     with job(command, until="training-1", env=variables) as leader:
         for process in [*leader.children(recursive=True), leader]:
             process.terminate()
-        wait_until(signals, "the termination")
+        wait_until(Path("signals").exists, "the termination")
         Path("train").touch()
         wait_until(lambda: len(server.rounds()) == 2, "the last update")
         if starts_device:
@@ -151,7 +151,7 @@ def test_signals_reach_the_workers_of_torchrun(server: LoopbackServer) -> None:
 
     with job(device_command(server, "--", *torchrun), until="training-1") as device:
         device.send_signal(signal.SIGUSR1)  # which would kill torchrun itself
-        wait_until(signals, "the warning")
+        wait_until(Path("signals").exists, "the warning")
         device.terminate()
         wait_until(lambda: len(signals()) > 1, "the termination")
         Path("train").touch()
