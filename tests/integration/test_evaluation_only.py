@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import tomli_w
 from cluster import PATIENCE_S, devices, serving, summary_in, wait_until, write_experiment_file
 
 import comlad
@@ -183,3 +184,12 @@ def test_the_server_evaluates_central_data() -> None:
     trained_loss = summary_in(Path("trained"))["loss"]["final"]
     assert status == 0
     assert summary_in(Path("out"))["loss"]["final"] == trained_loss
+
+
+def test_a_study_compares_evaluations(capsys: pytest.CaptureFixture[str]) -> None:
+    study = {"seeds": [0], "experiment": scripts()}
+    Path("study.toml").write_text(tomli_w.dumps(study))
+
+    main(["study", "study.toml", "--out", "out"])
+
+    assert "4.5" in capsys.readouterr().out

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from coordinator_driver import Driver
 
-from comlad.aggregation import Aggregation, Median
+from comlad.aggregation import Aggregation
 from comlad.coordinator import events
 from comlad_server._events import Event
 from comlad_server._weight_log import WeightLog
@@ -14,7 +14,9 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
     """The events of a run in which one device claims these counts in consecutive rounds."""
     driver = Driver(is_weighted=True, tolerate=1)
     log: list[Event] = []
-    weight_log = WeightLog(driver.coordinator, Aggregation(Median()), log.append)
+    weight_log = WeightLog(
+        driver.coordinator, Aggregation.from_table({"kind": "median"}), log.append
+    )
     for count in counts_of_device_4:
         driver.handle(events.Claimed({0: 100, 1: 100, 2: 100, 3: 100, 4: count}))
         weight_log.review()

@@ -140,7 +140,7 @@ class Report:
             draw_curves = partial(plots.draw_curves, results, metric, self._panel_axis)
             figures[name] = _PlannedFigure(caption, draw_curves)
 
-        if results.study.engine == "processes" and results.finished:
+        if results.study.engine == "processes" and results.rounds > 0:
             caption = f"Bytes per round and device, by layer{over_seeds}."
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
         if results.study.histogram and results.finished:
@@ -283,8 +283,10 @@ class Report:
         return f"![{first_sentence.rstrip('.')}]({name}.png)"
 
     def _curve_metrics(self) -> Iterable[str]:
-        """The metric of each curve plot; empty if there would be too many curves."""
+        """The metric of each curve plot; empty if there would be too many curves, or no rounds."""
         study = self.results.study
+        if self.results.rounds == 0:
+            return ()
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
         panel_count = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])

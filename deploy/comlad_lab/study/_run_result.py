@@ -181,13 +181,15 @@ class RunResult:
         curve = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
         rounds = np.array(self.rounds)
         final_round = rounds[-1]
+        if final_round == 0:  # the run has only evaluated its initial model
+            return curve
         is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
         return np.extract(is_selected, curve)
 
     def per_round(self, count: float | None) -> float:
-        """Divide a total of the run by its rounds and devices. Returns NaN if `count` is None."""
+        """Divide a total of the run by its rounds and devices. NaN without a count or a round."""
         rounds = self.closed if self.closed > 0 else self.rounds[-1]
-        return math.nan if count is None else count / (rounds * self.devices)
+        return math.nan if count is None or rounds == 0 else count / (rounds * self.devices)
 
     def axis(self, name: str) -> Sequence[float]:
         """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
