@@ -281,7 +281,11 @@ class Run:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        self._close(error)
+        try:
+            if error is None:  # a `break` has ended the loop body early
+                self._snapshots.send_if_due()
+        finally:
+            self._close(error)
 
     def _close(self, error: BaseException | None) -> None:
         self._is_over = True
@@ -291,7 +295,6 @@ class Run:
                 return
 
             if error is None:
-                self._snapshots.send_if_due()
                 reason = "left the loop before the run was over"
                 reason += " (to stop early, set evaluation.patience)"
             else:
