@@ -27,7 +27,7 @@ def run(*options: str) -> dict[str, Any]:
     done = run_comlad("run", "experiment.toml", "--out=out", "--engine=inprocess", *options)
     assert done.returncode == 0, done.stderr
     assert [line for line in done.stderr.splitlines() if "warning" in line.lower()] == []
-    return load_file("out/model.safetensors")
+    return dict(load_file("out/model.safetensors"))
 
 
 def test_scaffold_reaches_the_optimum_despite_absent_sites_and_a_restart(

@@ -197,8 +197,8 @@ class ScriptProcess:
             self._seen_facts = reply.fields.get("seen_facts", {})
             self.wants_best = reply.fields.get("wants_best", False)
             samples = reply.fields.get("samples", 0)
-            self._result = ScriptResult(reply.fields["metrics"], samples, *reply.vectors)
-            self._result = self._result._replace(state=state)
+            change, buffers = reply.vectors or (None, None)
+            self._result = ScriptResult(reply.fields["metrics"], samples, change, buffers, state)
         return self._result
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
