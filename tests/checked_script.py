@@ -5,6 +5,7 @@ Each argument switches on a mistake or a harmless habit.
 
 import sys
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -12,7 +13,11 @@ import comlad
 
 
 def main(options: list[str]) -> None:
-    model = {"w": np.zeros(2000, np.float32), "head": np.zeros(3), "norm/var": np.ones(2)}
+    model: dict[str, Any] = {
+        "w": np.zeros(2000, np.float32),
+        "head": np.zeros(3),
+        "norm/var": np.ones(2),
+    }
     master = model["w"].copy()
     momentum = np.zeros_like(master)
     unseeded = np.random.default_rng()

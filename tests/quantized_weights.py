@@ -5,12 +5,14 @@ from typing import Any
 import torch
 
 
-class Int8Weight(torch.Tensor):
+class Int8Weight(torch.Tensor):  # type: ignore[misc]  # mypy does not read PyTorch
     integers: torch.Tensor
     scale: torch.Tensor
 
     def __new__(cls, integers: torch.Tensor, scale: torch.Tensor) -> "Int8Weight":
-        weight = torch.Tensor._make_wrapper_subclass(cls, integers.shape, dtype=scale.dtype)
+        weight: Int8Weight = torch.Tensor._make_wrapper_subclass(
+            cls, integers.shape, dtype=scale.dtype
+        )
         weight.integers = integers
         weight.scale = scale
         return weight

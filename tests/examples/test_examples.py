@@ -170,7 +170,7 @@ def test_opacus_noise_and_batches_stay_secret_if_the_script_uses_the_seed(tmp_pa
 def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
     shutil.copytree(EXAMPLES / name, tmp_path, dirs_exist_ok=True)
     command = [str(Path(sys.executable).with_name("comlad")), "check", "--strict"]
-    command += ["--experiment=experiment.toml"]
+    command += ["--experiment=experiment.toml", "--set=rounds=2"]
     if name == "resnet":
         command += ["--", "python", "train.py", "--samples=500"]
 

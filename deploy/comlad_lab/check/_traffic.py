@@ -8,7 +8,7 @@ from typing import NamedTuple, cast
 from comlad.datasets import weights_by_samples
 from comlad.estimators import StateVectors, Vector
 from comlad.experiment import PRESETS, prepare, read_experiment
-from comlad.method import ScriptResult, ScriptUpdate
+from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
 from comlad.session import Simulation
 from comlad_lab.check._setup import Setup, Tables
 
@@ -65,6 +65,7 @@ class _RecordedScript:
     update: ScriptResult
     initial: Vector | None = None
     has_local_tensors: bool = False
+    wants_best: bool = False
 
     def lacks_state(self, state: StateVectors) -> bool:
         return False
@@ -87,3 +88,6 @@ class _RecordedScript:
 
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
         return {}
+
+    def send_best(self, best: TrainedModel | None) -> None:
+        pass

@@ -10,14 +10,9 @@ Read `_run.py` first: it is the API that a script uses. `_process.py` is the dev
 
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import RunFacts
+from comlad_device.script._guards import FROZEN_LOGGER
 from comlad_device.script._initial import save_initial
-from comlad_device.script._inspection import (
-    FROZEN_LOGGER,
-    RANKS_LOGGER,
-    LoggedWarning,
-    TensorEntry,
-    TensorKind,
-)
+from comlad_device.script._inspection import LoggedWarning, TensorEntry, TensorKind
 from comlad_device.script._launcher import ScriptLauncher
 from comlad_device.script._process import (
     OutdatedScriptError,
@@ -27,6 +22,7 @@ from comlad_device.script._process import (
     UnconfirmedModelError,
 )
 from comlad_device.script._run import Round, Run, join
+from comlad_device.script._site import RANKS_LOGGER
 
 __all__ = [
     "FROZEN_LOGGER",

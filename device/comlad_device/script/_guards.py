@@ -12,6 +12,9 @@ from comlad.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors, plain_parts
 
+# `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
+FROZEN_LOGGER = "comlad.frozen"
+
 # Frozen tensors are summed in pieces of this many values, which limits the temporary memory.
 _PIECE_VALUES = 2**22
 _INTEGER_TYPES = {1: "int8", 2: "int16", 4: "int32", 8: "int64"}  # by their size in bytes

@@ -21,10 +21,6 @@ from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
 from comlad_device.script._unsaved import UnsavedObjects
 
-# The warnings of these children of the logger "comlad" decide the checks of the same names.
-FROZEN_LOGGER = "comlad.frozen"
-RANKS_LOGGER = "comlad.ranks"
-
 TensorKind = Literal["sent", "buffer", "frozen", "local"]
 
 

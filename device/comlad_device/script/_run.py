@@ -13,8 +13,8 @@ from comlad.config import require
 from comlad.errors import ComladError
 from comlad.tensors import Array, Layout, views
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
-from comlad_device.script._guards import Guards
-from comlad_device.script._inspection import FROZEN_LOGGER, Inspection
+from comlad_device.script._guards import FROZEN_LOGGER, Guards
+from comlad_device.script._inspection import Inspection
 from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender

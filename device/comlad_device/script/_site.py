@@ -25,6 +25,9 @@ from comlad_device.script._tensors import ModelTensors
 
 T = TypeVar("T")
 
+# `comlad check` recognizes the warnings about ranks that disagree by the name of their logger.
+RANKS_LOGGER = "comlad.ranks"
+
 # The time that the device process gets to deliver the last metrics after the script has left.
 _EXIT_S = 30.0
 _UNUSABLE_INVITATION = (

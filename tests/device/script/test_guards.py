@@ -24,7 +24,7 @@ class Rounds:
     def __init__(self, model: Any, directory: Path, keep_local: tuple[str, ...] = ()) -> None:
         comlad.save_initial(model, directory / "initial", keep_local=keep_local)
         self._layout = read_tensors(directory / "initial")[0]
-        self._tensors = lambda: ModelTensors(model, keep_local)
+        self._tensors: Callable[[], ModelTensors] = lambda: ModelTensors(model, keep_local)
         self._guards = Guards(Site(), self._layout)
 
     def warnings(self, train: Callable[[], object]) -> list[str]:

@@ -11,8 +11,8 @@ import numpy as np
 from comlad.errors import ConfigError
 from comlad.runs import LOCAL_PREFIX
 from comlad.tensors import to_numpy
-from comlad_device.script._inspection import RANKS_LOGGER
 from comlad_device.script._sharded import local_shard, shard_position
+from comlad_device.script._site import RANKS_LOGGER
 from comlad_device.script._tensors import ModelTensors
 from comlad_device.script.ranks._group import RankGroup
 
