@@ -99,7 +99,8 @@ def metric_labels() -> dict[str, set[str]]:
         {
             "event": "round",
             "record": replace(
-                round_event(1, 3, accuracy=0.5)["record"], participation=Participation(audit=audit)
+                round_event(1, 3, accuracy=0.5)["record"],
+                participation=Participation(missing=frozenset([2]), audit=audit),
             ),
         },
         {"event": "checkpoint", "round": 1},

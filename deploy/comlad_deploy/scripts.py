@@ -17,6 +17,7 @@ from comlad.experiment import Experiment, PreparedRun
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
+from comlad.runs import describe_versions
 from comlad_device.script import RunFacts, ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_server.run_file import RunInfo, ScriptPeriod
 from comlad_server.side_process import process_environment
@@ -127,6 +128,8 @@ def running_scripts(
                 key = device_key(experiment.seed, device)
                 script.welcome(stage, device, key, facts)
         stage.scripts.update(scripts)
+        if warning := describe_versions(stage.script_versions(), experiment.devices):
+            logger.warning("%s", warning)
 
         yield
 

@@ -9,9 +9,10 @@ from typing import Any
 from comlad.config import format_ids
 from comlad.privacy import describe_guarantee
 from comlad.runs import (
+    Coverage,
     describe_audits,
+    describe_covered,
     describe_membership_change,
-    describe_metrics,
     printable,
     readable_bytes,
 )
@@ -104,7 +105,8 @@ def _describe_loss(summary: Mapping[str, Any]) -> str:
 def _result_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
     """Yield the label and the lines of each optional entry about the trained model."""
     if sites := summary.get("sites"):
-        text = ", ".join(printable(metric) for metric in describe_metrics(sites["metrics"]))
+        coverage = {name: Coverage(**each) for name, each in sites.get("coverage", {}).items()}
+        text = ", ".join(describe_covered(sites["metrics"], coverage))
         if sites["rounds"] != summary["rounds"]:
             text += f" after {sites['rounds']} rounds"
         yield "sites", [text]

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,7 +20,7 @@ from comlad.config import format_ids
 from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
-from comlad.method import ScriptUpdate
+from comlad.method import Failure, FailureReason, LocalUpdate, ScriptUpdate
 from comlad.privacy import NoisyGradients
 from comlad.rounds import (
     Arithmetic,
@@ -44,6 +44,8 @@ from comlad.wire import (
     RoundDecoder,
     Welcome,
     decode_welcome,
+    encode_declined,
+    encode_failure_report,
     encode_join,
     encode_ready,
     encode_report,
@@ -64,6 +66,7 @@ from comlad_device._rpc import (
     report_lost_final_state,
 )
 from comlad_device._state_files import StateFiles, open_state_files
+from comlad_device._unused import UnusedLog
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_device.script import OutdatedScriptError, RunFacts, ScriptProcess
 
@@ -89,6 +92,10 @@ class _Joined(NamedTuple):
     group: DeviceGroup
     claims: ReadyClaims
     welcome: Welcome
+
+
+class _NewVersionError(Exception):
+    """A fresh script has a different version, which only a new stream can announce."""
 
 
 class _UnknownStateError(Exception):
@@ -154,6 +161,7 @@ class Client:
     _joined: _Joined | None = None
     _assignment: Assignment | None = None  # a round whose computation has not begun
     _pending: PendingReply = field(default_factory=PendingReply)
+    _unused: UnusedLog = field(default_factory=UnusedLog)
     _checkpoints: Collection[int] = ()  # the rounds from which the server can resume
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
@@ -179,6 +187,7 @@ class Client:
 
         with ExitStack() as stack:
             stack.callback(self._close_files)
+            stack.callback(self._unused.flush)
             if self.ledger is not None:
                 stack.callback(self.ledger.settle)
             try:
@@ -209,6 +218,10 @@ class Client:
     def _has_script(self) -> bool:
         return self.script is not None or self.start_script is not None
 
+    @property
+    def _script_version(self) -> str:
+        return "" if self.script is None else self.script.version
+
     async def deliver_last_reply(self) -> None:
         """Let the server receive the reply that the script sent just before it left the run."""
         if self.script is not None and self.script.has_answered:
@@ -224,6 +237,15 @@ class Client:
         if self.final is not None:
             self.final.reset()
 
+    def report_failure(self, failure: Failure) -> None:
+        """Tell the server why the script has ended. This blocks, and may run in any thread."""
+        request = encode_failure_report(self.devices, self._process_key, failure)
+        connector = self.connector(self.server, self.keys, self.connect_timeout_s)
+        try:
+            connector.call_once("ReportFailure", request)
+        except (ConfigError, NoServerError) as error:
+            logger.warning("could not tell the server that the script has failed: %s", error)
+
     async def _train_until_over(self) -> int:
         connector = self.connector(self.server, self.keys, self.connect_timeout_s)
         while True:
@@ -232,7 +254,7 @@ class Client:
                     return await self._train(channel, connector)
                 except grpc.aio.AioRpcError as error:
                     self._handle_rpc_error(error, connector)
-                except (_UnknownStateError, ModelMismatchError) as error:
+                except (_NewVersionError, _UnknownStateError, ModelMismatchError) as error:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
@@ -290,6 +312,7 @@ class Client:
                 case Assignment():  # a Round: the model, and these devices' tasks
                     self._assignment = event
                     download_log = None
+                    self._unused.round_started(event.round)
                     await self._pending.discard()
                     if self.final is not None:
                         self.final.training_continues()
@@ -303,12 +326,10 @@ class Client:
                     self._checkpoints = tuple(rounds)
                 case pb.StateRequest():
                     await self._upload_state(stream, event)
-                case pb.Rejection(round=round, reason=reason, status=status):
-                    fields = {"round": round, "reason": reason}
-                    logger.warning("round %d: %s", round, reason, extra=fields)
-                    if status == Status.ABORTED:  # the server does not recognize the state
-                        self._history = StateHistory()
-                        raise _UnknownStateError(reason)
+                case pb.Unused():
+                    self._unused.unused(event)
+                case pb.Rejection():
+                    self._handle_rejection(event)
                 case pb.FinalModel() if self.final is not None:
                     local = joined.group.method.local
                     await self._restore_final_state(stream, joined.group, event)
@@ -323,6 +344,12 @@ class Client:
         if self.final is not None:
             self.final.conclude(finished)
         return finished.rounds
+
+    def _handle_rejection(self, rejection: pb.Rejection) -> None:
+        self._unused.rejected(rejection)
+        if rejection.status == Status.ABORTED:  # the server does not recognize the state
+            self._history = StateHistory()
+            raise _UnknownStateError(rejection.reason)
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
         """Compute and send the reply to one round."""
@@ -385,7 +412,9 @@ class Client:
             resume = pb.Resume(plan_id=offer.plan_id, has_round=True)
 
         model_id = None if self._model is None else self._model.id
-        claims = joined.claims._replace(model_id=model_id, resume=resume)
+        claims = joined.claims._replace(
+            model_id=model_id, resume=resume, script_version=self._script_version
+        )
         await stream.write([encode_ready(claims)])
 
         connector.admitted()
@@ -480,6 +509,8 @@ class Client:
         claims = claims._replace(
             arithmetic=self._arithmetic,
             audited=welcome.audited,
+            script_version=self._script_version,
+            wants_unused=True,
             adds_noise=isinstance(local, NoisyGradients),
             has_local_tensors=self.script is not None and self.script.has_local_tensors,
         )
@@ -533,8 +564,11 @@ class Client:
         assert self._joined is not None
         stage = self._joined.group.method.local
         assert isinstance(stage, ScriptUpdate)
+        previous_version = self._script_version
         self.script = None
         self._welcome_script(self._joined.welcome, stage)
+        if self._script_version != previous_version:
+            raise _NewVersionError("the fresh script has a different version")
 
     def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
@@ -648,7 +682,18 @@ class Client:
         }
         metrics = [metrics_by_device.get(device, {}) for device in self.devices]
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
-        return Computed(payloads, report, declines=bool(local.declining_devices(group.devices)))
+        return Computed(payloads, report, declined=_declined(local, group.devices))
+
+
+def _declined(local: LocalUpdate, devices: Sequence[int]) -> bytes:
+    """The Declined message of a script that has skipped its round; otherwise empty.
+
+    A script that has ended does not decline, so that a round that needs it waits for its restart.
+    """
+    for failure in local.script_failures(devices).values():
+        if failure.reason in (FailureReason.SKIPPED, FailureReason.NON_FINITE):
+            return encode_declined(failure)
+    return b""
 
 
 def _with_evaluator(group: DeviceGroup, welcome: Welcome, own_data: OwnData) -> DeviceGroup:

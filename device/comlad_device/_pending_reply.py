@@ -13,7 +13,7 @@ from threadpoolctl import threadpool_limits
 from comlad.compression import Payload
 from comlad.errors import MessageError
 from comlad.rounds import Assignment
-from comlad.wire import DECLINED, WORKING, reply_messages
+from comlad.wire import WORKING, reply_messages
 from comlad_device._rpc import TrainStream, TransferLog
 
 _Payloads = Sequence[Payload | None]
@@ -25,12 +25,12 @@ class Computed(NamedTuple):
     Attributes:
         payloads: The payload of each participating device.
         report: The encoded Report that is sent before the payloads, or empty.
-        declines: True if the process sends no update, and the server should not wait for one.
+        declined: The encoded Declined if the server should not wait for an update, or empty.
     """
 
     payloads: _Payloads = ()
     report: bytes = b""
-    declines: bool = False
+    declined: bytes = b""
 
 
 # A computation runs in a thread if the previous one took longer than this. The process can then
@@ -127,8 +127,8 @@ class PendingReply:
 
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
-        if computed.declines:
-            await stream.write([DECLINED])
+        if computed.declined:
+            await stream.write([computed.declined])
         try:
             messages = reply_messages(assignment, computed.payloads, offset)
             await stream.write(_with_progress_log(messages, computed.payloads, offset))

@@ -6,7 +6,8 @@ import os
 import sys
 from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -24,6 +25,7 @@ from comlad.config import (
     require,
 )
 from comlad.errors import AttackError, ConfigError
+from comlad.method import Failure
 from comlad.privacy import NO_REPORTS
 from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
 from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
@@ -138,6 +140,13 @@ def device_parser(program: str, description: str) -> ArgumentParser:
         help="after --, a training script that calls comlad.join, such as: -- python train.py",
     )
     parser.add_argument("--for-parent", action="store_true", help=SUPPRESS)  # for comlad.join
+    parser.add_argument(
+        "--share-errors",
+        action="store_true",
+        help="if the script fails, send the server the error's text, which may reveal private "
+        "data; a fixed reason such as 'exception' is always sent (default: if "
+        "$COMLAD_SHARE_ERRORS is 1)",
+    )
     _add_server_options(parser)
     _add_file_options(parser)
 
@@ -308,12 +317,15 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
     cleanup = ExitStack()
     try:
         scripts = _script_launcher(options, cleanup)
+        scripts.shares_errors = options.share_errors
+        scripts.tell_server = partial(_report_early_failure, options)
         if options.keep_running:
             scripts.check_command()
         elif options.command or options.for_parent:
             scripts.start()
         _fill_in_options(options, scripts.join_options)
         client = create(options)
+        scripts.tell_server = client.report_failure
         client.script = scripts.current
         if options.command:
             client.start_script = scripts.start
@@ -355,6 +367,14 @@ def _script_launcher(options: Namespace, cleanup: ExitStack) -> ScriptLauncher:
 
 def _forwards_signals(options: Namespace) -> bool:
     return bool(options.command) and hasattr(os, "killpg")  # Windows cannot send signals
+
+
+def _report_early_failure(options: Namespace, failure: Failure) -> None:
+    """Report a script that fails before `comlad.join`, if the server is known without that call."""
+    options = copy(options)
+    _fill_in_options(options, join_options={})
+    with suppress(ConfigError):
+        honest_client(options).report_failure(failure)
 
 
 def _exit_status(error: Exception, *, has_started: bool) -> int:

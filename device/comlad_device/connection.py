@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
+from types import ModuleType
 from typing import Any
 
 import grpc
@@ -36,6 +37,7 @@ _FIRST_PAUSE_S = 0.2
 _LONGEST_PAUSE_S = 4.0
 _ABSENT_PAUSE_S = 0.5  # the longest pause while nothing listens, since retries are then cheap
 _STABLE_S = 2.0  # a connection that lasts this long resets the backoff
+_SINGLE_CALL_S = 10.0  # the time limit of `call_once`
 _LOG_INTERVAL_S = 60.0  # the minimum interval between log lines about the same failure
 
 # Rounds arrive in chunks, so the largest message is Welcome, with a key and an ID per device.
@@ -120,6 +122,21 @@ class Connector:
         async with channel, self._tuned(channel):
             yield channel
 
+    def call_once(self, method: str, request: bytes) -> None:
+        """Make one blocking call on a connection of its own, without an event loop or retries.
+
+        Raises:
+            NoServerError: The call has failed.
+            ConfigError: The keys cannot be read, or are invalid.
+        """
+        keys = None if self.keys is None else read_keys(self.keys)
+        with self._new_channel(keys, grpc) as channel:
+            call = channel.unary_unary(f"/{_SERVICE.full_name}/{method}")
+            try:
+                call(request, timeout=_SINGLE_CALL_S)
+            except grpc.RpcError as error:
+                raise NoServerError(f"{error.code().name}: {error.details()!r:.200}") from error
+
     def admitted(self) -> None:
         """Record that the server has admitted this process on the current channel."""
         if not self._is_admitted:
@@ -170,14 +187,7 @@ class Connector:
 
     async def _attempt(self, keys: TlsCredentials | None) -> grpc.aio.Channel | None:
         """Try once to open a channel; None if it cannot connect."""
-        target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
-        if keys is None:
-            channel = grpc.aio.insecure_channel(target, self._options)
-        else:
-            credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
-            name = ("grpc.ssl_target_name_override", SERVER_NAME)
-            channel = grpc.aio.secure_channel(target, credentials, [*self._options, name])
-
+        channel: grpc.aio.Channel = self._new_channel(keys, grpc.aio)
         async with AsyncExitStack() as close_on_failure:
             await close_on_failure.enter_async_context(channel)
             while True:
@@ -189,6 +199,15 @@ class Connector:
                 await channel.wait_for_state_change(state)
             close_on_failure.pop_all()
         return channel
+
+    def _new_channel(self, keys: TlsCredentials | None, api: ModuleType) -> Any:
+        """Create a channel with `grpc` or `grpc.aio`, which have the same functions."""
+        target = f"dns:///{self.server}"  # otherwise, a host named "unix" is parsed as a scheme
+        if keys is None:
+            return api.insecure_channel(target, self._options)
+        credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
+        name = ("grpc.ssl_target_name_override", SERVER_NAME)
+        return api.secure_channel(target, credentials, [*self._options, name])
 
     def _record(self, failure: Failure) -> None:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""

@@ -9,19 +9,20 @@ from comlad.config import PeerIdentity
 from comlad.coordinator import Coordinator, ExponentialBackoff, events
 from comlad.errors import MessageError, RoundError, Status
 from comlad.estimators import StateVectors
-from comlad.method import ScriptUpdate
+from comlad.method import Failure, ScriptUpdate
 from comlad.runs import ByteCount, Direction
 from comlad.session import OpenRound
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
-    DECLINED,
     WORKING,
     ReadyClaims,
     encode_checkpoints,
     encode_finished,
     ends_reply,
     is_empty_reply,
+    parse_declined,
     parse_report,
+    starts_with_event,
 )
 from comlad_server._device_claims import Claims
 from comlad_server._dispatch import Dispatcher, ExchangeTraffic, is_same_key
@@ -29,6 +30,7 @@ from comlad_server._ending import FinalModelSender, UnnotifiedDevices
 from comlad_server._events import Observer
 from comlad_server._hooks import ServerHook
 from comlad_server._limits import JoinRateLimit
+from comlad_server._sites import SiteReports, UnusedUpdates
 from comlad_server._slow_devices import SlowDevices
 from comlad_server._stream import Stream
 from comlad_server._traffic import TrafficCounter
@@ -55,6 +57,8 @@ class Connections:
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.run_is_over = False  # once this is set, replies are ignored
         self.claims = Claims()
+        self.sites = SiteReports(coordinator.devices, observe)
+        self.unused = UnusedUpdates(self.stream_of)
         self.final = FinalModelSender(coordinator)
         self.unnotified = UnnotifiedDevices(observe)
         self.slow = SlowDevices(coordinator.devices, self.warn)
@@ -91,8 +95,8 @@ class Connections:
         if owed is not None and data == WORKING:  # not counted, since it depends on timing
             self.dispatcher.working(owed)
             return
-        if owed is not None and data == DECLINED:
-            self._decline(owed)
+        if owed is not None and starts_with_event(data, "declined"):
+            self._decline(owed, parse_declined(data))
             return
 
         opened = self._open_round
@@ -124,7 +128,7 @@ class Connections:
         """Return True if an exchange belongs to the open round."""
         return self._open_round is not None and owed.exchange.round == self._open_round.plan.round
 
-    def _decline(self, owed: ExchangeTraffic) -> None:
+    def _decline(self, owed: ExchangeTraffic, failure: Failure) -> None:
         """Stop waiting for a process that has no update. It still owes an empty reply."""
         if self._open_round is None or not self._belongs_to_open_round(owed):
             return
@@ -132,6 +136,7 @@ class Connections:
         if not isinstance(self._open_round.replies.method.local, ScriptUpdate):
             raise _protocol_error("only a training script may decline", Status.FAILED_PRECONDITION)
         self.dispatcher.handle(events.Declined(owed.exchange.devices))
+        self.sites.add_failure(owed.exchange.devices, failure, is_final=False)
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
         """Pass a reply to the inbox, and send back a `Rejection` for each part that it refuses.
@@ -248,6 +253,7 @@ class Connections:
         if self._checkpoints_message:
             stream.send_checkpoints(self._checkpoints_message)
         self.dispatcher.ready(stream, resume)
+        self.unused.send(stream.devices)
         if self.uploads is not None:
             self.uploads.send_requests()  # small messages are sent before the queued round
         self.final.offer(stream)
@@ -269,6 +275,16 @@ class Connections:
                 self.unnotified.notify_in_background(stream)
         elif self._open_round is not None and not self.run_is_over:
             self.claims.add_reports(reports, self._open_round.plan.round)
+
+    def receive_failure(self, devices: Sequence[int], process_key: bytes, failure: Failure) -> None:
+        """Note the end of a script; raises MessageError if a different process has its devices."""
+        for device in devices:
+            stream = self._by_device.get(device)
+            if stream is not None and not is_same_key(process_key, stream.process_key):
+                reason = f"device {device} is connected through a different process"
+                raise _protocol_error(reason, Status.ALREADY_EXISTS, key="device_ids")
+        if self.coordinator.roster.excluded.isdisjoint(devices):
+            self.sites.add_failure(devices, failure, is_final=self.run_is_over)
 
     def receive_state(self, stream: Stream, data: bytes) -> None:
         """Receive a StateChunk; raises MessageError if it is invalid or was never requested."""

@@ -23,9 +23,11 @@ from comlad.errors import join_names
 from comlad.runs import (
     RoundRecord,
     RunStatus,
+    describe_covered,
     describe_metrics,
     device_table,
     printable,
+    reporters_of,
     site_metrics,
 )
 from comlad_server.restarts import Restart
@@ -65,6 +67,8 @@ _REJECTED_CONNECTION_LOG_INTERVAL_S = 1.0
 # each period.
 _MAX_STRAY_LINES = 3
 _STRAY_PERIOD_S = 60.0
+# Sites can cause these events at will, so each has the same limit per device and period.
+_LIMITED_EVENTS = ("site_failed", "version", "version_changed", "versions_differ")
 # The minimum interval between two lines about the same certificate.
 _EXPIRY_INTERVAL_S = 86400.0
 # The longest warning, in characters.
@@ -79,6 +83,7 @@ _INFO_TEMPLATES = _STDOUT_TEMPLATES | {
     "started": "starting at round {round}",
     "arithmetic_match": "{devices}: floating-point results match the server's",
     "ready": "{devices} ready",
+    "version": "{sites} reports the script version {version}",
     "samples": "device {device} now claims {samples:,} samples instead of {before:,}",
     "recovered": "restored the lost estimator state of device {device}",
     "checkpoint": "wrote the checkpoint after {round} rounds in {seconds:.3f} s",
@@ -90,6 +95,9 @@ _WARNING_TEMPLATES = {
     "arithmetic_mismatch": "{devices}: floating-point results differ from the server's ({build}); "
     "{effect}",
     "not_ready": "{devices} at {peer} disconnected during setup; see the device log for the reason",
+    "site_failed": "{sites} reports a failure: {reason}",
+    "version_changed": "{sites} has changed its script version from {previous} to {version}",
+    "versions_differ": "{reason}",
     "gone": "{devices} disconnected",
     "replaced": "{devices} reconnected; closed the old connection",
     "lost_state": "device {device} lost its state, which the server cannot fully restore; the "
@@ -224,6 +232,10 @@ class EventLog:
         self._stray_lines_in_period: Counter[int] = Counter()  # by device id
         self._stray_period_start_s = -math.inf
 
+        # The lines for each of the `_LIMITED_EVENTS` in this period, by event, device and reason.
+        self._site_lines_in_period: Counter[tuple[str, int, str]] = Counter()
+        self._site_period_start_s = -math.inf
+
         self._unlogged_rejections = 0  # connections rejected since the last log line
         self._rejection_logged_s = -math.inf
         # Maps the name of a certificate to the Unix time of the last warning about its expiry.
@@ -251,16 +263,10 @@ class EventLog:
                 self._log_expiring(event["expires"])
             case "waiting" if len(event["devices"]) == self._device_count:
                 logger.warning("no device is connected; waiting", extra=event)
+            case kind if kind in _LIMITED_EVENTS:
+                self._log_site_event(event)
             case kind if kind in _LOG_TEMPLATES:
-                level, text = _LOG_TEMPLATES[kind]
-                # Only a "late" event of a run without a deadline says how long the round waited.
-                has_default_deadline = "waited_s" in event
-                if has_default_deadline:
-                    text = _DEFAULT_DEADLINE_TEMPLATE
-                if "advice" in event:
-                    text += "; {advice}"
-                if logger.isEnabledFor(level):
-                    logger.log(level, "%s", _format_event(text, event), extra=event)
+                _log_with_template(event)
 
     def _hide_downloading(self, event: Event) -> Event:
         """Track the devices that are downloading, and remove them from a "waiting" event."""
@@ -290,6 +296,7 @@ class EventLog:
             }
             metrics = {**record.metrics, **site_metrics(record.sites)}
             if texts := describe_metrics(metrics, _METRIC_DIGITS):
+                texts[-1] += self._describe_partial_coverage(record)
                 logger.info("round %d: %s", number, ", ".join(texts), extra=fields)
             else:
                 logger.info("round %d closed", number, extra=fields)
@@ -297,6 +304,42 @@ class EventLog:
         if record.skipped is not None:
             fields = {"event": "skipped", "round": number, "reason": record.skipped}
             logger.warning("round %d skipped: %s", number, record.skipped, extra=fields)
+
+    def _describe_partial_coverage(self, record: RoundRecord) -> str:
+        """Say how many sites a round's site metrics cover; empty if they cover all sites."""
+        participation = record.participation
+        reporters = reporters_of(
+            record.sites, participation.reports, record.round, participation.excluded
+        )
+        fewest = min(map(len, reporters.values()), default=self._device_count)
+        if fewest >= self._device_count:
+            return ""
+        most = max(map(len, reporters.values()))
+        count = str(most) if most == fewest else f"{fewest} to {most}"
+        return f" ({count} of {self._device_count} sites)"
+
+    def _log_site_event(self, event: Event) -> None:
+        """Log a site's version or failure, unless the site has caused too many such lines."""
+        now = self._clock()
+        if now - self._site_period_start_s >= _STRAY_PERIOD_S:
+            self._site_lines_in_period.clear()
+            self._site_period_start_s = now
+        kind = event["event"]
+        # Skipped rounds must not use up the lines for a crash.
+        reason = event["reason"] if kind == "site_failed" else ""
+        key = (kind, event["devices"][0], reason)
+        self._site_lines_in_period[key] += 1
+        lines = self._site_lines_in_period[key]
+        if lines > _MAX_STRAY_LINES:
+            return
+
+        level, template = _LOG_TEMPLATES[kind]
+        text = _format_event(template, event)
+        if event.get("text"):
+            text += f": {event['text']!r}"  # quoted, because it comes from the site
+        if lines == _MAX_STRAY_LINES:
+            text += "; suppressing further lines for up to a minute"
+        logger.log(level, "%s", text, extra=event)
 
     def _log_stray(self, event: Event) -> None:
         """Log the first stray reply of a device in a round, and count the others."""
@@ -360,10 +403,22 @@ class EventLog:
             logger.warning(text, date, join_names(list(certificates)), extra=fields)
 
 
+def _log_with_template(event: Event) -> None:
+    level, text = _LOG_TEMPLATES[event["event"]]
+    # Only a "late" event of a run without a deadline says how long the round waited.
+    has_default_deadline = "waited_s" in event
+    if has_default_deadline:
+        text = _DEFAULT_DEADLINE_TEMPLATE
+    if "advice" in event:
+        text += "; {advice}"
+    if logger.isEnabledFor(level):
+        logger.log(level, "%s", _format_event(text, event), extra=event)
+
+
 def _printable_reason(event: Event) -> str:
     # Most reasons may contain text from an untrusted peer, and are cut short. A warning is the
     # server's own text and ends with the fix, so it gets a higher limit.
-    if event["event"] == "warning":
+    if event["event"] in ("warning", "versions_differ"):
         return printable(event["reason"], _MAX_WARNING_LENGTH)
     return printable(event["reason"])
 
@@ -371,12 +426,21 @@ def _printable_reason(event: Event) -> str:
 def log_table(status: RunStatus) -> None:
     """Log the device table, regardless of --log-level."""
     parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
-    parts += describe_metrics(status.metrics)
+    parts += describe_covered(status.metrics, status.coverage)
     if status.rounds_per_second is not None:
         parts.append(f"{status.rounds_per_second:.1f} rounds/s")
     parts.append(f"{status.connected} of {len(status.devices)} connected")
 
-    columns: Final = ("state", "replies", "staleness", "mean_staleness", "layers", "reported")
+    columns: Final = (
+        "state",
+        "site",
+        "replies",
+        "staleness",
+        "mean_staleness",
+        "layers",
+        "reported",
+        "failure",
+    )
     table = "\n".join(device_table(status, columns))
     table_logger = logger.getChild("table")
     table_logger.setLevel(logging.INFO)

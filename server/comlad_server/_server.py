@@ -131,7 +131,7 @@ async def serve(
             TrainingService(prepared, connections, peers, finished_run.id).add_to(server)
             stop.add_done_callback(lambda _: connections.stop(stop.result()))
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
-                tracker.restore(RunReader(options.out).read(), earlier_summary.get("unfinished"))
+                tracker.restore(RunReader(options.out).read(), earlier_summary)
             await operations.start(server, address)
             connections.emit("already_finished", directory=str(options.out))
             connections.emit("finished", directory=str(options.out))

@@ -26,6 +26,7 @@ from comlad.wire import (
     encode_finished,
     encode_scaled_problem,
     encode_welcome,
+    parse_failure,
     parse_join,
     parse_ready,
     parse_request,
@@ -94,6 +95,9 @@ class TrainingService:
             "ReportRetransmissions": grpc.unary_unary_rpc_method_handler(
                 self.report_retransmissions, pb.ReportRetransmissionsRequest.FromString
             ),
+            "ReportFailure": grpc.unary_unary_rpc_method_handler(
+                self.report_failure, pb.ReportFailureRequest.FromString
+            ),
         }
         name = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
@@ -156,6 +160,23 @@ class TrainingService:
     ) -> bytes:
         """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
         self._connections.traffic.count_retransmissions(context.peer(), request)
+        return b""
+
+    async def report_failure(self, request: pb.ReportFailureRequest, context: _Context) -> bytes:
+        """Record that the training script of a process has ended."""
+        experiment = self._prepared.experiment
+        try:
+            with self._peers.admitted(context, "device") as call:
+                join = pb.TrainRequest(join=request.join)
+                devices = parse_join(join, experiment.devices.count, call.identity)
+                if not experiment.uses_scripts or len(devices) > 1:
+                    reason = "only the training script of a single device can report a failure"
+                    raise MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
+                failure = parse_failure(request.failure, ends_script=True)
+                self._connections.receive_failure(devices, request.join.process_key, failure)
+        except MessageError as error:
+            self._connections.reject_stranger(f"{context.peer()}: ReportFailure: {error}")
+            await abort(context, error)
         return b""
 
     async def _send_dataset(
@@ -321,6 +342,9 @@ class TrainingService:
             hook.admit(devices, claims, is_match)
 
         connections.set_counts(devices, claims)
+        if self._prepared.experiment.uses_scripts:
+            connections.sites.set_version(devices, claims.script_version)
+        stream.wants_unused = claims.wants_unused
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)
 

@@ -50,6 +50,7 @@ class Stream:
         state_chunks_left: The number of `StateChunk` messages that the process may still send.
             Each request for a private state raises it.
         wants_model: True if the process has asked for the final model, and has not confirmed it.
+        wants_unused: True if the process has asked to be told when its update is not used.
         last_reported_round: The round of the last `Report` message; -1 before the first one.
         interface: The network interface that carries the stream. Only --count-link sets it.
         end_reason: The error that was passed to `abort`, if any.
@@ -75,6 +76,7 @@ class Stream:
         self.recovered: set[int] = set()
         self.state_chunks_left = 0
         self.wants_model = False
+        self.wants_unused = False
         self.last_reported_round = -1
         self.interface: str | None = None
         self.end_reason: MessageError | None = None

@@ -47,6 +47,7 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
+        connections.sites.notes = session.site_notes
         self._weight_log = WeightLog(session.coordinator, experiment.aggregator, observe)
 
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
@@ -90,6 +91,7 @@ class TrainingRun:
         finally:
             summary = await self._write_results(transport)
 
+        connections.emit("summary", summary=summary)
         already_logged = connections.traffic.congestion.warnings
         warnings = summary.get("warnings", ())
         connections.warn(warning for warning in warnings if warning not in already_logged)
@@ -208,6 +210,7 @@ class TrainingRun:
         connections.close()
         self._worker.closed(closed)
         connections.slow.note_expired_replies(closed)
+        connections.unused.round_closed(closed, connections.dispatcher.elapsed)
         return closed
 
     def stop(self, reason: str) -> None:
@@ -308,7 +311,7 @@ class TrainingRun:
 
         if missing := sorted(coordinator.final_missing):
             connections.emit("undelivered", devices=missing)
-        self._session.totals.add_lost_states(connections.final.lost_states)
+        self._session.add_final_lost_states(connections.final.lost_states)
         self._session.add_final_reports(
             connections.final.reports,
             missing=missing + coordinator.absent(),

@@ -71,6 +71,7 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_devices", "expected"): 2,
         ("comlad_devices", "connected"): 1,
         ("comlad_devices", "late"): 0,
+        ("comlad_latest_failure", "1", "late"): 1,
         ("comlad_participation_total", "0"): 2,
         ("comlad_participation_total", "1"): 1,
     }

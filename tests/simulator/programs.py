@@ -35,6 +35,7 @@ from comlad_device.connection import Connector, NoServerError, ServerRefusedErro
 from comlad_device.script import RunFacts, ScriptError, ScriptLauncher, ScriptProcess
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, RunConfig
+from comlad_device.script._failures import FailureReports
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from simulator.attackers import Attacker
@@ -322,6 +323,8 @@ class _Script(ScriptProcess):
 
     def __init__(self, site: Site, dimension: int, oracles: Oracles) -> None:
         self.failure = Future()
+        self.reports = FailureReports()
+        self.version = "1"
         self.has_final_model = False
         self.has_local_tensors = False
         self.initial = None

@@ -131,8 +131,8 @@ class RoundWait:
             actions = self._handle_deadline(too_few, now)
             deadline = self._deadline  # the round may have been extended
         elif now >= self._next_notice:
-            missing = sorted(self._cohort.missing)
-            actions = [StillWaiting(self._cohort.round, missing, now - self.opened_at)]
+            if unanswered := sorted(self._cohort.unanswered):
+                actions = [StillWaiting(self._cohort.round, unanswered, now - self.opened_at)]
             self._next_notice = now + _NOTICE_S
 
         timers = [deadline, self._next_notice, self._grace_end, self._budget_end]
@@ -281,7 +281,8 @@ class RoundWait:
         actions: list[Action] = []
         if missing:
             overdue = self._mark_late(now)
-            actions.append(DeadlineMissed(cohort.round, missing, now - self.opened_at, overdue))
+            if late := sorted(cohort.unanswered):
+                actions.append(DeadlineMissed(cohort.round, late, now - self.opened_at, overdue))
         if too_few is None or self._is_skipped(now):
             return [*actions, MayClose()]
 

@@ -112,6 +112,11 @@ class Cohort:
         return self._expected | suspended.intersection(self.devices)
 
     @property
+    def unanswered(self) -> Set[int]:
+        """The missing devices that have not declined the round, so an update may still come."""
+        return self.missing - self._by_status[ReplyStatus.DECLINED]
+
+    @property
     def accepted(self) -> Set[int]:
         return self._by_status[ReplyStatus.ACCEPTED]
 

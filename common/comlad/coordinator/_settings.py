@@ -29,6 +29,7 @@ _ROUNDS_PER_FAILURE = 10**6
 _DEFAULT_GRACE = 1.5
 # Without [devices] deadline_s, a round is open for at least this long while it awaits a device.
 SHORTEST_DEADLINE_S = 10.0
+_MAX_NAME_LENGTH = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +93,8 @@ class Devices(Validated):
         cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
             devices report their own counts, `samples` is unset and f is a positive integer, the
             default is 1 / (3f + 1), or 1 / N if that is larger. A value of 1 turns the cap off.
+        names: A name for each device, such as its hospital, for the table of sites and for
+            warnings. Use "" for a device without a name. The devices never receive the names.
         command: With [problem] kind = "external", the training script that `comlad run` and `comlad
             study` start once per device, such as ["python", "train.py"].
         directory: The working directory of `command` (default: that of the experiment file).
@@ -119,6 +122,7 @@ class Devices(Validated):
     wait_budget: NonNegativeFloat | None = None
     max_skipped: Probability = 0.25
     retired: tuple[int, ...] = ()
+    names: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -134,6 +138,7 @@ class Devices(Validated):
             has_command = self.command is not None
             require(has_command, "directory", self.directory, "requires command", code="conflict")
         self._check_weights()
+        self._check_names()
 
     def _check_byzantine(self) -> None:
         count = self.count
@@ -212,6 +217,20 @@ class Devices(Validated):
 
     def is_member(self, device: int) -> bool:
         return device < self.count and device not in self.retired
+
+    def _check_names(self) -> None:
+        if self.names is None:
+            return
+        requirement = f"must have {self.count} entries, one for each device"
+        require(len(self.names) == self.count, "names", self.names, requirement)
+        for name in self.names:
+            is_valid = name.isprintable() and len(name) <= _MAX_NAME_LENGTH
+            requirement = f"must be printable text of at most {_MAX_NAME_LENGTH} characters each"
+            require(is_valid, "names", name, requirement)
+
+    def name_of(self, device: int) -> str:
+        """The name of a device; empty if it has none."""
+        return "" if self.names is None else self.names[device]
 
     @property
     def byzantine_count(self) -> int:

@@ -85,6 +85,8 @@ _CHANGEABLE_DEVICE_KEYS = (
     "cap",
     # When a run counts as a failure.
     "max_skipped",
+    # How devices are shown.
+    "names",
     # How devices start and end.
     "final_wait_s",
     "command",

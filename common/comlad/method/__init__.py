@@ -25,6 +25,7 @@ from comlad.method._downlink import (
     model_checksum,
 )
 from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extras
+from comlad.method._failure import Failure, FailureReason
 from comlad.method._local_steps import COUNTER_NAMES, Local
 from comlad.method._local_update import (
     SAMPLES_TRAILER_BYTES,
@@ -62,6 +63,8 @@ __all__ = [
     "DownlinkStage",
     "ExtraFields",
     "Extras",
+    "Failure",
+    "FailureReason",
     "Local",
     "LocalResult",
     "LocalUpdate",

@@ -28,6 +28,7 @@ from comlad.estimators import (
     keeps_own_model,
 )
 from comlad.method._extras import ExtraFields
+from comlad.method._failure import Failure
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
 from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
@@ -128,6 +129,14 @@ class LocalUpdate:
     def declining_devices(self, devices: Sequence[int]) -> set[int]:
         """Return those `devices` that chose to send no update in their latest round."""
         return set()
+
+    def script_failures(self, devices: Sequence[int]) -> dict[int, Failure]:
+        """Return why the scripts of these devices have failed in their latest task, by id."""
+        return {}
+
+    def script_versions(self) -> dict[int, str]:
+        """Return the version of each script in this process that has one, by device id."""
+        return {}
 
     def finalize_payloads(
         self, devices: Sequence[int], payloads: list[Payload | None]
@@ -258,6 +267,7 @@ class ScriptResult(NamedTuple):
     buffers: Vector | None = None  # the model's buffers after training, as one flat vector
     # The snapshot of its own state. It is unchanged if the script sends no update.
     state: StateVectors = MappingProxyType({})
+    failure: Failure | None = None  # why there is no update, or why the script has ended
 
 
 class TrainedModel(NamedTuple):
@@ -273,6 +283,7 @@ class Script(Protocol):
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
     wants_best: bool  # true from the end of `finish` until `send_best`, if it has asked for that
+    version: str  # empty if it is unknown
     has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
 
     def lacks_state(self, state: StateVectors) -> bool:
@@ -373,6 +384,13 @@ class ScriptUpdate(LocalUpdate):
 
     def declining_devices(self, devices: Sequence[int]) -> set[int]:
         return {device for device in devices if self.scripts[device].result().change is None}
+
+    def script_failures(self, devices: Sequence[int]) -> dict[int, Failure]:
+        failures = {device: self.scripts[device].result().failure for device in devices}
+        return {device: failure for device, failure in failures.items() if failure is not None}
+
+    def script_versions(self) -> dict[int, str]:
+        return {device: script.version for device, script in self.scripts.items() if script.version}
 
     def finalize_payloads(
         self, devices: Sequence[int], payloads: list[Payload | None]

@@ -16,6 +16,8 @@ from comlad.runs._bytes import (
     group_by_message_size,
     readable_bytes,
 )
+from comlad.runs._coverage import Coverage, describe_covered, reporters_of
+from comlad.runs._device_table import device_table
 from comlad.runs._metrics import (
     LOCAL_PREFIX,
     SITE_PREFIX,
@@ -31,6 +33,7 @@ from comlad.runs._metrics import (
     metrics_to_json,
     site_metrics,
 )
+from comlad.runs._printable import printable
 from comlad.runs._reader import (
     RunReader,
     check_skipped_rounds,
@@ -49,7 +52,9 @@ from comlad.runs._records import (
     model_sha256,
     read_participation,
 )
-from comlad.runs._status import DeviceStatus, RunState, RunStatus, device_table, printable
+from comlad.runs._site_totals import SiteTotals
+from comlad.runs._sites import SiteRow, SiteTable, describe_versions, name_sites
+from comlad.runs._status import DeviceStatus, RunState, RunStatus
 from comlad.runs._totals import (
     REPLY_KINDS,
     Totals,
@@ -66,6 +71,7 @@ __all__ = [
     "AuditRecord",
     "ByteCount",
     "Bytes",
+    "Coverage",
     "DeviceStatus",
     "Direction",
     "Estimates",
@@ -84,12 +90,17 @@ __all__ = [
     "RunStatus",
     "SiteEvaluation",
     "SiteReport",
+    "SiteRow",
+    "SiteTable",
+    "SiteTotals",
     "Totals",
     "Traffic",
     "check_skipped_rounds",
     "describe_audits",
+    "describe_covered",
     "describe_membership_change",
     "describe_metrics",
+    "describe_versions",
     "device_table",
     "finite",
     "group_by_message_size",
@@ -98,10 +109,12 @@ __all__ = [
     "metrics_from_json",
     "metrics_to_json",
     "model_sha256",
+    "name_sites",
     "printable",
     "read_participation",
     "read_summary",
     "readable_bytes",
+    "reporters_of",
     "site_metrics",
     "skipped_too_many",
     "staleness_advice",

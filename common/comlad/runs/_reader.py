@@ -7,10 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.config import error_context, read_toml, unreadable_file_error
+from comlad.config import error_context, read_fields, read_toml, unreadable_file_error
+from comlad.coordinator import Devices
 from comlad.errors import ConfigError, RoundError
 from comlad.runs._metrics import metrics_from_json, site_metrics
 from comlad.runs._records import RoundRecord, check_renamed_keys
+from comlad.runs._sites import SiteTable
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
 
@@ -83,10 +85,7 @@ class RunReader:
             rounds = summary["rounds"]
             if rounds == 0:  # no line has the server's evaluation
                 totals.metrics = metrics_from_json(summary.get("initial", {}))
-            # Only the summary has the reports on the final model.
-            totals.sites = summary.get("sites", {})
-            for device, claim in summary.get("claimed", {}).items():
-                totals.claimed[int(device)] = claim
+            totals.add_final_results(summary)
             if "unfinished" in summary:  # these rounds have no lines
                 totals.bytes = summary["bytes"]
 
@@ -132,8 +131,12 @@ class RunReader:
             metrics = self.totals.metrics
             has_diverged = "loss" in metrics and metrics["loss"] is None  # NaN or infinite
             state = RunState.FAILED if has_diverged else RunState.STOPPED
+
+        # Parse only [devices]: other components may require PyTorch.
+        devices = read_fields(Devices, self.experiment["devices"])
+        sites = SiteTable(self.totals, devices, self.experiment["seed"])
         return RunStatus.from_totals(
-            self.totals, name=name, rounds=rounds, state=state, reason=reason
+            self.totals, sites, name=name, rounds=rounds, state=state, reason=reason
         )
 
 

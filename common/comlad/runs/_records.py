@@ -13,6 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 from comlad.config import format_ids
 from comlad.coordinator import Membership
 from comlad.errors import ConfigError
+from comlad.method import Failure, FailureReason
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
 from comlad.steps import blocks
@@ -295,6 +296,10 @@ class RoundRecord:
             newly found to differ from the server's.
         staleness: The age in rounds of each cached update that was aggregated, by device id.
         simulated_seconds: The simulated time at which the round closed.
+        failures: Why devices did not contribute, by id. Late, rejected and suspended devices are
+            only in `participation`.
+        versions: The script version of each device whose version is new or has changed.
+        weights: The aggregation weight of each device; empty unless any weight has changed.
     """
 
     round: int
@@ -317,6 +322,9 @@ class RoundRecord:
     mismatched_builds: Mapping[int, str] = field(default_factory=dict)
     staleness: Mapping[int, int] = field(default_factory=dict)
     simulated_seconds: float | None = None
+    failures: Mapping[int, Failure] = field(default_factory=dict)
+    versions: Mapping[int, str] = field(default_factory=dict)
+    weights: Mapping[int, int] = field(default_factory=dict)
 
     def replies_by_kind(self, device_count: int) -> dict[str, Collection[int]]:
         """The device ids for each kind of reply. Only "stray" may contain an id more than once."""
@@ -343,7 +351,13 @@ class RoundRecord:
         line["bytes"] = self.bytes
         line["devices"] = self.device_bytes
 
+        failures = {
+            device: _drop_empty(failure._asdict()) for device, failure in self.failures.items()
+        }
         optional = {
+            "failures": _with_string_keys(failures),
+            "script_versions": _with_string_keys(self.versions),
+            "weights": _with_string_keys(self.weights),
             "suspects": list(self.suspects),
             "staleness": _with_string_keys(self.staleness),
             "stray": [list(message) for message in self.stray],
@@ -371,6 +385,10 @@ class RoundRecord:
         verbatim_keys = (*_OPTIONAL_FIELDS, "skipped", "seconds", "simulated_seconds")
         verbatim = {key: line[key] for key in verbatim_keys if key in line}
         builds = line.get("mismatched_builds", {})
+        failures = {
+            int(device): Failure(FailureReason(failure["reason"]), failure.get("text", ""))
+            for device, failure in line.get("failures", {}).items()
+        }
         return cls(
             round=line["round"],
             metrics=metrics_from_json(line),
@@ -383,6 +401,9 @@ class RoundRecord:
             stray=tuple((device, reason) for device, reason in line.get("stray", ())),
             mismatched_builds={int(device): str(build) for device, build in builds.items()},
             staleness=_with_int_keys(line.get("staleness", {})),
+            failures=failures,
+            versions=_with_int_keys(line.get("script_versions", {})),
+            weights=_with_int_keys(line.get("weights", {})),
             **verbatim,
         )
 

@@ -2,15 +2,17 @@
 
 import json
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import zip_longest
 from typing import Any
 
 from comlad.config import format_ids
 from comlad.coordinator import Membership
 from comlad.runs._bytes import ByteCount, Bytes, DeviceBytes, overhead, readable_bytes
+from comlad.runs._coverage import reporters_of
 from comlad.runs._metrics import Metrics, SiteReport, site_metrics
 from comlad.runs._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
+from comlad.runs._site_totals import SiteTotals
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.
@@ -23,9 +25,10 @@ _DIRECTIONS = ("up", "down")
 class Totals:
     """Sums over the rounds of a run, and the latest values of quantities that cannot be summed.
 
-    Lists are indexed by device id. All attributes are JSON values whose size does not grow with the
-    number of rounds. A protocol layer is dropped from the byte counts if any round with traffic did
-    not count it. The attribute names are keys in checkpoints, so they must not change.
+    Lists are indexed by device id. Except for `site_totals`, all attributes are JSON values whose
+    size does not grow with the number of rounds. A protocol layer is dropped from the byte counts
+    if any round with traffic did not count it. The attribute names are keys in checkpoints, so they
+    must not change.
     """
 
     def __init__(self, devices: int) -> None:
@@ -36,8 +39,10 @@ class Totals:
         self.phases: dict[str, float] = {}
         self.metrics: Metrics = {}  # from the last evaluation
         self.evaluated = 0  # the value of `rounds` at the last evaluation
-        # The latest combined site metrics under "metrics", and their model's round under "rounds".
+        # The latest combined site metrics under "metrics", their model's round under "rounds", and
+        # the ids of the devices behind each metric under "reporters".
         self.sites: dict[str, Any] = {}
+        self.site_totals = SiteTotals()
         self.stopped_early = False
         self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
         self.skipped = 0  # the number of skipped rounds
@@ -239,12 +244,14 @@ class Totals:
 
     def to_json(self) -> str:
         """All attributes as JSON text, for a checkpoint."""
-        return json.dumps(vars(self))
+        return json.dumps(vars(self) | {"site_totals": self.site_totals.to_json()})
 
     @classmethod
     def from_json(cls, text: str) -> "Totals":
         values = json.loads(text)
         totals = cls(values["devices"])
+        if "site_totals" in values:  # the checkpoints of earlier versions lack it
+            values["site_totals"] = SiteTotals.from_json(values["site_totals"])
         vars(totals).update(values)
         return totals
 
@@ -304,9 +311,13 @@ class Totals:
         for device, reason in (*record.stray, *record.participation.rejected.items()):
             self.reasons[device] = reason
         self.add_lost_states(record.participation.recovered)
-        self._add_staleness(record, by_kind["accepted"])
 
-    def _add_staleness(self, record: RoundRecord, accepted: Collection[int]) -> None:
+        # Synchronous updates are fresh.
+        ages = record.staleness or dict.fromkeys(by_kind["accepted"], 0)
+        self._add_staleness(record, ages)
+        self.site_totals.add(record, counted=ages.keys())
+
+    def _add_staleness(self, record: RoundRecord, ages: Mapping[int, int]) -> None:
         participation = record.participation
         if participation.max_staleness > 0:
             self.is_asynchronous = True
@@ -323,7 +334,6 @@ class Totals:
 
         if record.skipped is not None:
             return
-        ages = record.staleness or dict.fromkeys(accepted, 0)  # synchronous updates are fresh
         self.staleness = [None] * self.devices
         for device, age in ages.items():
             self.counted[device] += 1
@@ -361,7 +371,15 @@ class Totals:
         for device, report in reports.items():
             self.claimed[device].update(report._asdict())
         if combined:
-            self.sites = {"rounds": rounds, "metrics": dict(combined)}
+            reporters = reporters_of(combined, reports, rounds, self.excluded)
+            self.sites = {"rounds": rounds, "metrics": dict(combined), "reporters": reporters}
+
+    def add_final_results(self, summary: Mapping[str, Any]) -> None:
+        """Add the sites' reports and failures since the last round, which only a summary has."""
+        self.sites = summary.get("sites", {})
+        for device, claim in summary.get("claimed", {}).items():
+            self.claimed[int(device)] = dict(claim)
+        self.site_totals.add_rows(summary.get("site_table", ()))
 
     @property
     def all_metrics(self) -> Metrics:

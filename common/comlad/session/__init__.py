@@ -8,6 +8,7 @@ from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Best
 from comlad.session._session import Job, Session
 from comlad.session._simulation import Simulation
+from comlad.session._site_notes import SiteNotes
 from comlad.session._snapshot import Snapshot
 
 __all__ = [
@@ -19,5 +20,6 @@ __all__ = [
     "RecordedArrivals",
     "Session",
     "Simulation",
+    "SiteNotes",
     "Snapshot",
 ]

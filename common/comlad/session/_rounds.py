@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from comlad.rounds import Outcome, Replies, ServerState
 from comlad.runs import ByteCount, Participation, SiteEvaluation, SiteReport
+from comlad.session._site_notes import RoundNotes
 from comlad.wire import Broadcast, Inbox
 
 
@@ -41,6 +42,7 @@ class ClosedRound(NamedTuple):
     absent: list[int]  # the devices that were not connected when the round closed
     pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
     sites: SiteEvaluation | None = None  # the reports on the model that the round started from
+    notes: RoundNotes = RoundNotes()
 
     def participation(self) -> Participation:
         """Return the record of what each device did. Hooks add their fields to it later."""

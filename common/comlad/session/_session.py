@@ -20,7 +20,7 @@ from comlad.audit import CommittedStates
 from comlad.coordinator import Coordinator, Membership
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
-from comlad.method import Extras, Method, TrainedModel
+from comlad.method import Extras, Failure, FailureReason, Method, TrainedModel
 from comlad.network import Fleet
 from comlad.rounds import (
     DeviceGroup,
@@ -41,6 +41,7 @@ from comlad.runs import (
     RoundRecord,
     SiteEvaluation,
     SiteReport,
+    SiteTable,
     Totals,
     describe_membership_change,
     finite,
@@ -50,6 +51,7 @@ from comlad.session._evaluation_only import judge_evaluation
 from comlad.session._rounds import ClosedRound, OpenRound
 from comlad.session._selection import Selection
 from comlad.session._selection_warnings import SelectionWarnings
+from comlad.session._site_notes import SiteNotes
 from comlad.session._snapshot import Snapshot
 from comlad.wire import Broadcast
 
@@ -179,6 +181,7 @@ class Session:
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
         self.plans: Plans = {}  # the plans that busy devices were sent
         self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
+        self.site_notes = SiteNotes(self.totals.site_totals)
 
     @property
     def rounds(self) -> int:
@@ -296,6 +299,7 @@ class Session:
             sites = self._round_evaluation(opened)
             self._selection = self._select(opened.plan, sites)
         self._check_selection(opened.plan.round, sites)
+        lost_state = () if self.method.state.is_recoverable else opened.cohort.recovered
         return ClosedRound(
             opened,
             self.state,
@@ -304,6 +308,7 @@ class Session:
             absent=self.coordinator.absent(),
             pending=frozenset(pending),
             sites=sites,
+            notes=self.site_notes.take(opened.cohort, self.coordinator, lost_state),
         )
 
     def add_final_reports(
@@ -350,6 +355,11 @@ class Session:
             names = sites.combined() if sites else ()
             is_due = self._job.evaluation.is_due(round, self._job.rounds)
             self._selection_warnings.after_round(self._selection, names, is_due=is_due)
+
+    def add_final_lost_states(self, devices: _Ids) -> None:
+        """Record that these devices have evaluated the final model without their state."""
+        self.totals.add_lost_states(devices)
+        self.site_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
 
     def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
         """The devices' evaluation of the model that a round started from."""
@@ -452,6 +462,9 @@ class Session:
             simulated_seconds=now,
             sites=closed.sites.combined() if closed.sites else {},
             staleness=staleness,
+            failures=closed.notes.failures,
+            versions=closed.notes.versions,
+            weights=closed.notes.weights,
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
@@ -528,10 +541,11 @@ class Session:
         has the bytes of rounds without a record, from `Totals.bytes_to_json`.
         """
         recorded = self._recorded
-        totals = self.totals
+        totals = deepcopy(self.totals)
         if unfinished:
-            totals = deepcopy(totals)
             totals.add_bytes(unfinished)
+        is_complete = totals.rounds >= self.rounds or self._stops_early
+        self.site_notes.add_unrecorded(totals.site_totals, None if is_complete else totals.rounds)
 
         summary = self._job.summarize(
             recorded.state, recorded.samples, self._initial_metrics, totals
@@ -546,6 +560,7 @@ class Session:
             summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
+        SiteTable(totals, self.coordinator.devices, self.method.seed).add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
             return summary

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from comlad.audit import CommittedStates
 from comlad.compression import Payload
 from comlad.coordinator import Cohort, Coordinator, events
+from comlad.method import Failure
 from comlad.rounds import (
     NO_STATE,
     Assignment,
@@ -59,6 +60,7 @@ class SimulatedDevices:
         self.remote: frozenset[int] = frozenset()
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.declined: set[int] = set()  # the scripts that skipped their latest round
+        self.failures: dict[int, Failure] = {}  # of scripts, since the current round opened
         self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
         # The states that the devices will have if their computed replies are accepted.
         self.after: dict[int, DeviceState] = {}
@@ -68,6 +70,7 @@ class SimulatedDevices:
     def open(self, opened: OpenRound, recorded: Participation) -> None:
         """Start a round: recover lost states, and drop the replies that can no longer count."""
         cohort = opened.cohort
+        self.failures = {}
         self.remote = self.attackers if recorded.was_networked else frozenset()
         if opened.plan.last_accepted is not None:
             self._recover(opened, recorded.recovered)
@@ -132,6 +135,7 @@ class SimulatedDevices:
                 )
         self.declined.difference_update(group.devices)
         self.declined.update(local.declining_devices(group.devices))
+        self.failures.update(local.script_failures(group.devices))
 
         if self.committed is not None:
             payloads = self.committed(group.devices, payloads, before, after)

@@ -10,9 +10,11 @@ import numpy as np
 from comlad.config import PeerIdentity
 from comlad.datasets import Scales
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
+from comlad.method import Failure
 from comlad.rounds import Arithmetic
 from comlad.runs import SiteReport
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._failures import VERSION_REQUIREMENT, encode_failure, is_version
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, parse, require_size, too_large
 
 # See Join.protocol in training.proto.
@@ -46,6 +48,8 @@ class ReadyClaims(NamedTuple):
     model_id: int | None = None
     adds_noise: bool = False
     resume: pb.Resume | None = None
+    script_version: str = ""
+    wants_unused: bool = False
     has_local_tensors: bool = False
 
 
@@ -147,6 +151,9 @@ def parse_ready(
     if is_script and ready.samples:
         message = "Ready.samples must be empty for a training script; send the count in each reply"
         raise MessageError(message, key="Ready.samples", code="unexpected")
+    if ready.script_version and not is_version(ready.script_version):
+        key = "Ready.script_version"
+        raise MessageError(f"{key} {VERSION_REQUIREMENT}", key=key)
 
     resume = None
     if ready.HasField("resume"):
@@ -167,6 +174,8 @@ def parse_ready(
         model_id=ready.model_id if ready.HasField("model_id") else None,
         adds_noise=ready.adds_noise,
         resume=resume,
+        script_version=ready.script_version,
+        wants_unused=ready.wants_unused,
         has_local_tensors=ready.has_local_tensors,
     )
 
@@ -217,6 +226,12 @@ def encode_join(
     return pb.TrainRequest(join=join).SerializeToString()
 
 
+def encode_failure_report(devices: Sequence[int], process_key: bytes, failure: Failure) -> bytes:
+    """Serialize the request of ReportFailure; the first two arguments are as in `encode_join`."""
+    join = pb.Join(device_ids=devices, protocol=PROTOCOL, process_key=process_key)
+    return pb.ReportFailureRequest(join=join, failure=encode_failure(failure)).SerializeToString()
+
+
 def encode_ready(claims: ReadyClaims) -> bytes:
     """Serialize a Ready; raises ConfigError if the standardization statistics are too large."""
     ready = pb.Ready(
@@ -229,6 +244,8 @@ def encode_ready(claims: ReadyClaims) -> bytes:
         model_id=claims.model_id,
         adds_noise=claims.adds_noise,
         resume=claims.resume,
+        script_version=claims.script_version,
+        wants_unused=claims.wants_unused,
         has_local_tensors=claims.has_local_tensors,
     )
     envelope_bytes = 8  # room for the tag and length of Ready within the TrainRequest

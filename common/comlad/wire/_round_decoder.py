@@ -32,7 +32,7 @@ from comlad.wire._control import parse_response
 from comlad.wire._pieces import VARINT_CONTINUES, field_head, parse, require_size
 from comlad.wire._welcome import Welcome
 
-_Notice = pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished
+_Notice = pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished | pb.Unused
 Event = Assignment | _Notice
 _Model = NDArray[Any]
 

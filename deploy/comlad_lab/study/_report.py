@@ -20,7 +20,7 @@ from comlad_lab.study._claims import judge
 from comlad_lab.study._file import require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
-from comlad_lab.study._run_result import to_json
+from comlad_lab.study._run_result import RunResult, to_json
 from comlad_lab.study._tuning import Choices
 from comlad_lab.study._workers import RunJob
 from comlad_lab.tables import Table
@@ -186,9 +186,8 @@ class Report:
         shown_with_tables = self._figure_names.values()
         blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
 
-        failures = list(self.failures())
-        if failures:
-            blocks += ["Failed runs:", "\n".join(failures)]
+        for heading, lines in self._caveats():
+            blocks += [heading, "\n".join(lines)]
         blocks.append(self._footer())
         return "\n\n".join(block for block in blocks if block)
 
@@ -205,9 +204,8 @@ class Report:
             table.print(console)
             console.print(f"\n{caption}\n", style="dim")
 
-        failures = list(self.failures())
-        if failures:
-            console.print("Failed runs:", *failures, "", sep="\n")
+        for heading, lines in self._caveats():
+            console.print(heading, *lines, "", sep="\n")
 
         for claim in self.claims:
             if claim.holds:
@@ -222,14 +220,26 @@ class Report:
 
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""
-        # The failed seeds, indexed as `failed[message][variant]`.
-        failed: dict[str, dict[str, list[str]]] = {}
+        return self._lines_by_message(lambda run: run.failure)
+
+    def _caveats(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield a heading and a list for each kind of run whose numbers are not comparable."""
+        failures = list(self.failures())
+        if failures:
+            yield "Failed runs:", failures
+        partial_runs = list(self._lines_by_message(lambda run: run.partial_coverage))
+        if partial_runs:
+            yield "Runs whose last site metrics do not cover all sites:", partial_runs
+
+    def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
+        # The affected seeds, indexed as `affected[message][variant]`.
+        affected: dict[str, dict[str, list[str]]] = {}
         for labels, seed, run in self.results.all_runs():
-            if run.failure is not None:
-                variants = failed.setdefault(run.failure, {})
+            if message := message_of(run):
+                variants = affected.setdefault(message, {})
                 variants.setdefault(", ".join(labels.values()), []).append(str(seed))
 
-        for message, variants in failed.items():
+        for message, variants in affected.items():
             runs = [f"{name} (seed {', '.join(seeds)})".strip() for name, seeds in variants.items()]
             yield f"- {'; '.join(runs)}: {message}"
 

@@ -30,6 +30,7 @@ from comlad.files import write_file
 from comlad.problems import Pretrained
 from comlad.runs import (
     Bytes,
+    Coverage,
     Metrics,
     RoundRecord,
     RunReader,
@@ -97,6 +98,8 @@ class RunResult:
         is_simulated: Whether `seconds` is simulated rather than measured.
         closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
         versions: The versions of the libraries, as in summary.json.
+        partial_coverage: The sites that the last site metrics cover, such as "2 of 3 sites". It is
+            empty if they cover all sites.
     """
 
     rounds: Sequence[int] = ()
@@ -120,6 +123,7 @@ class RunResult:
     is_simulated: bool = False
     closed: int = 0
     versions: Mapping[str, str] = field(default_factory=dict)
+    partial_coverage: str = ""
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -445,6 +449,7 @@ class Evaluations:
             model_sha256=summary["model_sha256"],
             skipped=summary.get("skipped", {"rounds": 0})["rounds"],
             failure=summary.get("stopped"),
+            partial_coverage=_partial_coverage(sites or {}),
             warnings=[*weight_warnings, *summary.get("warnings", ())],
             caught=[[finding["device"], finding["round"]] for finding in exclusions],
             added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
@@ -478,6 +483,15 @@ class Evaluations:
                 metrics.update(self._site_points[point.rounds].metrics)
             curve.append(point._replace(metrics=metrics))
         return curve
+
+
+def _partial_coverage(sites: Mapping[str, Any]) -> str:
+    """Describe the coverage of the site metrics in a summary, unless all of them are complete."""
+    coverages = [Coverage(**fields) for fields in sites.get("coverage", {}).values()]
+    narrowest = min(coverages, key=lambda coverage: coverage.sites, default=None)
+    if narrowest is None or narrowest.sites == narrowest.of:
+        return ""
+    return str(narrowest)
 
 
 def _outermost_bytes(layers: Mapping[str, int]) -> int:

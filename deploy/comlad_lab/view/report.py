@@ -1,6 +1,7 @@
 """`comlad report`: summarize a finished run, and optionally replay it."""
 
 import json
+import shutil
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,6 +32,8 @@ from comlad_server.dashboard import write_dashboard
 
 _POLL_S = 0.2
 _MAX_DEVICE_ROWS = 100
+_MIN_WIDTH = 80
+_MAX_WIDTH = 100
 _SECRET_NOISE_MESSAGE = "not possible: the privacy noise is secret"
 # An attacker can cause any number of distinct reasons for rejected replies, so their number is
 # limited in report.json.
@@ -136,12 +139,16 @@ def _format_report(
     summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[Reason], replay: str | None
 ) -> str:
     stream = StringIO()
-    console = Console(file=stream, width=100, highlight=False, no_color=True, markup=False)
+    console = Console(file=stream, width=_MAX_WIDTH, highlight=False, no_color=True, markup=False)
 
     print(describe_outcome(summary), file=stream)
     print(f"  model     sha256 {summary['model_sha256']}", file=stream)
     if replay is not None:
         print(f"  replay    {replay}", file=stream)
+    print(file=stream)
+
+    for line in _site_table(summary, status):
+        print(line, file=stream)
     print(file=stream)
 
     _bytes_table(summary).print(console)
@@ -154,8 +161,20 @@ def _format_report(
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
+def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+    """Return the lines of the table of sites, for the width of the terminal."""
+    width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
+    return device_table(
+        status,
+        ["state", "site", "staleness", "mean_staleness", "failure"],
+        limit=_MAX_DEVICE_ROWS,
+        width=max(width, _MIN_WIDTH),
+        marked=summary.get("configured_byzantine", ()),
+    )
+
+
 def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
-    """Return the lines of all per-device tables. An empty line precedes each table."""
+    """Return the lines of the tables of traffic and of claims. An empty line precedes each."""
     byzantine = summary.get("configured_byzantine", ())
     table = partial(device_table, status, limit=_MAX_DEVICE_ROWS, marked=byzantine)
 
@@ -165,12 +184,8 @@ def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     if byzantine:
         lines.append("* configured as Byzantine")
 
-    if "staleness" in summary:
-        lines.append("")
-        lines += table(["staleness", "mean_staleness"])
-
     # In these tables, a title replaces the first of the two heading lines.
-    if any(device.claimed for device in status.devices):
+    if any(device.claimed.keys() & {"held_out", "cut_short"} for device in status.devices):
         lines += ["", "claimed by the devices, not verified:"]
         lines += table(["claimed"])[1:]
     if any("metrics" in device.claimed for device in status.devices):

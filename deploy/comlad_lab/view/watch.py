@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
+from textwrap import wrap
 from typing import TYPE_CHECKING, Final
 
 import grpc
@@ -20,7 +21,7 @@ from comlad.errors import ComladError, join_names
 from comlad.runs import (
     RunState,
     RunStatus,
-    describe_metrics,
+    describe_covered,
     device_table,
     printable,
     readable_bytes,
@@ -51,12 +52,15 @@ _FAULT_NAMES = {
     "repeated": "extended rounds",
 }
 # The column groups of the device table.
-_COUNT_COLUMNS: Final = ("state", "replies", "staleness", "mean_staleness", "bytes")
-_DETAIL_COLUMNS: Final = ("reported", "claimed", "measured", "reason")
+_COUNT_COLUMNS: Final = ("state", "site", "staleness", "replies", "mean_staleness", "bytes")
+_DETAIL_COLUMNS: Final = ("reported", "claimed", "measured", "failure")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _RESERVED_LINES = 7
 _HEADING_LINES = 2
+_TOTAL_LINES = 3
 _MAX_CAUGHT_LINES = 4
+_MAX_WARNING_LENGTH = 1000
+_SCRIPT_FAILURES = ("exception", "signal", "exited", "non-finite update", "skipped")
 
 # Called with each status, and with None when the connection is lost.
 Show = Callable[[RunStatus | None], None]
@@ -169,6 +173,8 @@ def status_line(status: RunStatus) -> str:
         *_straggler_texts(status),
         *_caught_texts(status),
         _faults_text(status),
+        _failures_text(status),
+        *_site_warnings(status),
         _expiring_text(status),
         status.reason,
     ]
@@ -205,6 +211,23 @@ def _faults_text(status: RunStatus) -> str:
         return ""
     worst = max(faulty, key=lambda device: device.rejected + device.stray)
     return f"most faults: device {worst.device}, {worst.reason}"
+
+
+def _failures_text(status: RunStatus) -> str:
+    """Name the devices whose script has failed since their update last counted, or return ""."""
+    texts = []
+    for device in status.devices:
+        site = device.site
+        failure = site.failure
+        if failure is None or failure.reason not in _SCRIPT_FAILURES:
+            continue
+        if failure.round is None or site.last_counted is None or site.last_counted < failure.round:
+            texts.append(f"device {site.device} ({failure.description})")
+    return f"failed: {join_names(texts, max_count=3)}" if texts else ""
+
+
+def _site_warnings(status: RunStatus) -> list[str]:
+    return [printable(warning, _MAX_WARNING_LENGTH) for warning in status.site_warnings]
 
 
 @contextmanager
@@ -253,7 +276,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     )
 
     lines = [Text("   ".join(_metric_texts(status)))]
-    for warning in (_expiring_text(status), status.reason):
+    for warning in (*_site_warnings(status), _expiring_text(status), status.reason):
         if warning:
             lines.append(Text(warning, style="yellow"))
     for text in _caught_texts(status):
@@ -269,8 +292,8 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
             counts.append(f"{name}: {status.faults[kind]}")
     lines.append(Text("; ".join(counts)))
 
-    limit = max(height - _RESERVED_LINES - len(lines), 1)
-    table = device_table(status, _COUNT_COLUMNS + _DETAIL_COLUMNS, limit=limit, width=width)
+    used_lines = sum(max(len(wrap(line.plain, width)), 1) for line in lines)
+    table = _fitting_table(status, row_lines=height - _RESERVED_LINES - used_lines, width=width)
     headings = Text("\n".join(table[:_HEADING_LINES]), style="dim")
     rows = Text("\n".join(table[_HEADING_LINES:]))
     for connection, color in _CONNECTION_COLORS.items():
@@ -284,6 +307,16 @@ def _progress_text(status: RunStatus) -> str:
     return f"round {status.closed_rounds} of {status.rounds}"
 
 
+def _fitting_table(status: RunStatus, row_lines: int, width: int) -> list[str]:
+    """The table with as many devices as fit in `row_lines` lines, including their details."""
+    limit = max(row_lines, 1)
+    while True:
+        table = device_table(status, _COUNT_COLUMNS + _DETAIL_COLUMNS, limit=limit, width=width)
+        if limit == 1 or len(table) <= _HEADING_LINES + row_lines + _TOTAL_LINES:
+            return table
+        limit = min(limit, len(status.devices)) - 1 or 1
+
+
 def _time_left(status: RunStatus) -> str:
     if not status.rounds_per_second or status.state is not RunState.TRAINING:
         return ""
@@ -292,7 +325,7 @@ def _time_left(status: RunStatus) -> str:
 
 
 def _metric_texts(status: RunStatus) -> list[str]:
-    texts = [printable(text) for text in describe_metrics(status.metrics)]
+    texts = describe_covered(status.metrics, status.coverage)
     if status.rounds_per_second is not None:
         texts.append(f"{status.rounds_per_second:.1f} rounds/s")
     if status.checkpoint_round is not None:

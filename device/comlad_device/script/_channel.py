@@ -23,7 +23,8 @@ facts sends "outdated" with a reason instead of its reply; see `_facts.py`.
 
 `comlad check` adds three messages, which `_inspection.py` describes.
 
-Either side may send "error" with a reason instead, and then closes the channel.
+Either side may send "error" with a reason instead, and then closes the channel. A message
+with which the script skips a round or leaves early also has a `Failure` in the field "failure".
 """
 
 import json

@@ -1,7 +1,7 @@
 """Start a device's training script, and replace it with a fresh one when necessary."""
 
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -9,6 +9,7 @@ from threading import Lock
 from typing import Any
 
 from comlad.errors import ConfigError
+from comlad.method import Failure
 from comlad_device.script._process import ScriptError, ScriptProcess
 
 
@@ -26,6 +27,8 @@ class ScriptLauncher:
         join_options: The arguments that the latest script passed to `comlad.join`.
         failure: Completes with the reason if the current script leaves its run. It stays the same
             when `start` replaces a script.
+        shares_errors: Whether the text of a script's failure may leave the site.
+        tell_server: Called, from any thread, with the failure that has ended a script.
     """
 
     def __init__(
@@ -44,6 +47,8 @@ class ScriptLauncher:
         self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
         self.join_options: dict[str, Any] = {}
         self.failure = _new_failure()
+        self.shares_errors = False
+        self.tell_server: Callable[[Failure], None] = lambda _: None
 
     def check_command(self) -> None:
         """Raise ConfigError now if a later `start` would not find the program."""
@@ -66,6 +71,9 @@ class ScriptLauncher:
             self.current = script
         self._watched = script
         script.failure.add_done_callback(partial(self._report_failure, script))
+        if self.shares_errors:
+            script.reports.shares_errors = True
+        script.reports.deliver_to(self._deliver)
         self.join_options = script.join_options()
         return script
 
@@ -109,6 +117,9 @@ class ScriptLauncher:
         else:
             script.stop(reason)
         self.current = None
+
+    def _deliver(self, failure: Failure) -> None:
+        self.tell_server(failure)  # it may have changed since the script was started
 
     def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:
         if script is self._watched:

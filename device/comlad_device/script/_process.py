@@ -16,16 +16,18 @@ import numpy as np
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
-from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
+from comlad.method import Failure, ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
 from comlad.process.watchdog import kill_descendants
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script._facts import Readings, RunFacts
+from comlad_device.script._failures import FailureReports, failure_in, failure_of_exit
 from comlad_device.script._snapshots import SnapshotVersions
 
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
+_EXIT_STATUS_S = 2.0  # the wait for the exit status of a script whose channel has closed
 _NO_WEIGHTS = np.empty(0)
 
 
@@ -67,6 +69,8 @@ class ScriptProcess:
         # Completes with the reason if the script leaves before it has the final model.
         self.failure: Future[str] = Future()
         self.failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
+        self.reports = FailureReports()
+        self.version = ""  # known after `join_options`
         self._listener, invitation = listen()
         self._channel: ScriptChannel | None = None
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
@@ -107,7 +111,11 @@ class ScriptProcess:
 
     def join_options(self) -> dict[str, Any]:
         """Wait until the script calls `comlad.join`, and return its connection options."""
-        return self._expect().fields
+        options = self._expect().fields
+        self.version = options.pop("version")
+        if options.pop("share_errors"):
+            self.reports.shares_errors = True
+        return options
 
     def welcome(self, stage: ScriptUpdate, device: int, key: bytes, facts: RunFacts) -> None:
         """Let the script compare its model with the server's. Call this after each connection.
@@ -191,14 +199,23 @@ class ScriptProcess:
             reply, state = self._receive_with_state()
             self._has_replied = reply is not None
             if reply is None:
-                reply = Message("reply", {"metrics": {}})
+                self._result = ScriptResult({}, state=state, failure=self.reports.take_fatal())
+                return self._result
             if reply.event == "outdated":
                 raise OutdatedScriptError(reply.fields["reason"])
             self._seen_facts = reply.fields.get("seen_facts", {})
             self.wants_best = reply.fields.get("wants_best", False)
+            failure = self.reports.of_message(reply.fields)
             samples = reply.fields.get("samples", 0)
             change, buffers = reply.vectors or (None, None)
-            self._result = ScriptResult(reply.fields["metrics"], samples, change, buffers, state)
+            self._result = ScriptResult(
+                metrics=reply.fields["metrics"],
+                samples=samples,
+                change=change,
+                buffers=buffers,
+                state=state,
+                failure=failure,
+            )
         return self._result
 
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
@@ -236,6 +253,7 @@ class ScriptProcess:
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
         self.send_best(None)  # the server may have vanished before it named the best model
+        self.reports.close()
         self.raise_in_script("the run is over, but this device has not received the final model")
         if self._process is None:
             return
@@ -254,6 +272,7 @@ class ScriptProcess:
         A script that this process started is terminated. A script that is the parent of this
         process is sent the `reason`, and raises it as an error.
         """
+        self.reports.close()
         if self._process is None:
             self.raise_in_script(reason)
             return
@@ -342,13 +361,19 @@ class ScriptProcess:
             while message.event != "error":
                 if message.event == "reply":
                     self.has_answered = True
+                if message.event == "reply" and self.has_final_model:
+                    self._report_end(failure_in(message.fields))
                 if message.event == "outdated":
                     self._is_outdated = True
+                    if self._process is not None:  # a fresh script will replace it
+                        self.reports.close()
                 self._inbox.put(message)
                 message = self._channel.receive()
             reason = message.fields["reason"]
+            self._report_end(failure_in(message.fields))
         except (EOFError, OSError):
-            pass
+            if self._channel is not None:  # otherwise `_watch` reports it
+                self._report_end(failure_of_exit(self._exit_status(), has_joined=True))
         finally:
             self._end(reason)
 
@@ -356,8 +381,24 @@ class ScriptProcess:
         """Notice a script that exits without ever connecting, which `_read` cannot detect."""
         status = process.wait()
         if self._channel is None:
+            self._report_end(failure_of_exit(status, has_joined=False))
             self._listener.close()
             self._end(f"the script exited with status {status} before it called comlad.join")
+
+    def _exit_status(self) -> int | None:
+        """The exit status of a script that has just left; None if it is unknown."""
+        if self._process is None:
+            return None
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_EXIT_STATUS_S)
+        return self._process.returncode
+
+    def _report_end(self, failure: Failure | None) -> None:
+        """Report how the script has ended. Rounds wait meanwhile, so the run cannot end first."""
+        if failure is None:
+            self.reports.close()
+        else:
+            self.reports.script_ended(failure)
 
     def _end(self, reason: str) -> None:
         is_expected = self.has_final_model or self._is_outdated

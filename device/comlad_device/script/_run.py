@@ -11,8 +11,10 @@ import numpy as np
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.config import require
 from comlad.errors import ComladError
+from comlad.method import Failure, FailureReason
 from comlad.tensors import Array, Layout, views
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
+from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
 from comlad_device.script._launch import check_all_ranks_joined, find_site
@@ -20,6 +22,7 @@ from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender
 from comlad_device.script._state import ScriptState
 from comlad_device.script._tensors import ModelTensors
+from comlad_device.script._version import script_version
 
 logger = logging.getLogger("comlad")
 frozen_logger = logging.getLogger(FROZEN_LOGGER)
@@ -37,6 +40,8 @@ def join(
     keep_local: Iterable[str] = (),
     buffers: Iterable[str] | None = None,
     state: Any = None,
+    version: str | None = None,
+    share_errors: bool = False,
     server: str | None = None,
     device: int | None = None,
     keys: str | os.PathLike[str] | None = None,
@@ -73,6 +78,11 @@ def join(
             random generators, arrays, numbers, and dicts and lists of these. comlad saves it and
             the `keep_local` tensors on this site. Each round starts from their values at the end
             of the last round whose update the server has accepted, even after a restart.
+        version: The version of the script, such as "1.4" or a commit hash. The server warns if the
+            sites' versions differ. The default is a digest of the script's source and of the local
+            modules that it imports. A notebook has no default.
+        share_errors: Send the server the text of an error, in addition to its fixed reason. That
+            text may reveal private data (default: true if $COMLAD_SHARE_ERRORS is 1).
         server: HOST:PORT (default: $COMLAD_SERVER).
         device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
         keys: The directory with this host's key and certificate (default: $COMLAD_KEYS).
@@ -93,6 +103,8 @@ def join(
         "keys": None if keys is None else os.path.abspath(keys),
         "insecure": insecure,
         "connect_timeout": connect_timeout,
+        "version": script_version(version),
+        "share_errors": bool(share_errors),
     }
     return Run(model, patterns, options, evaluate=evaluate, buffers=buffer_patterns, state=state)
 
@@ -291,7 +303,8 @@ class Run:
         self._is_over = True
         with self._cleanup:
             if self._has_final_model:
-                self._site.leave(error, "reply", metrics=self._scores.take())
+                failure = None if is_clean_exit(error) else failure_of_error(error)
+                self._site.leave(error, "reply", metrics=self._scores.take(), failure=failure)
                 return
 
             if error is None:
@@ -300,7 +313,8 @@ class Run:
             else:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
-            self._site.leave(error, "error", reason=f"the script{where} {reason}")
+            reason = f"the script{where} {reason}"
+            self._site.leave(error, "error", reason=reason, failure=failure_of_error(error))
 
     def _tensors(self) -> ModelTensors:
         """Look up the model's tensors and check them again, since the script may change them."""
@@ -365,7 +379,8 @@ class Round:
 
         name = run._site.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
-            self._skip(f"tensor {name!r} contains NaN or infinity; try a smaller learning rate")
+            problem = f"tensor {name!r} contains NaN or infinity; try a smaller learning rate"
+            self._skip(Failure(FailureReason.NON_FINITE, problem))
             return
         run._site.check_replicas(tensors)
         if warning := run._guards.update_warning(tensors, self._start, change):
@@ -376,7 +391,10 @@ class Round:
         run._snapshots.is_due = True
 
     def skip(self, reason: str = "") -> None:
-        """End the round without an update; the server does not wait for one. Logs the reason."""
+        """End the round without an update; the server does not wait for one.
+
+        The `reason` is logged. The server learns it only with `share_errors`.
+        """
         self._require_open("skip")
         self._agree_to_end(skip_reason=reason)
 
@@ -390,13 +408,13 @@ class Round:
         reason = reasons[skipping[0]] or ""
         if len(skipping) < len(reasons):
             reason = f"rank {skipping[0]} has skipped the round: {reason}".removesuffix(": ")
-        self._skip(reason)
+        self._skip(Failure(FailureReason.SKIPPED, str(reason)))
         return False
 
-    def _skip(self, reason: str) -> None:
-        if reason:
-            self._warn(f"{reason}; the run continues without this update")
-        self._reply()
+    def _skip(self, failure: Failure) -> None:
+        if failure.text:
+            self._warn(f"{failure.text}; the run continues without this update")
+        self._reply(failure=failure)
 
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False

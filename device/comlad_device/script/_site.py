@@ -9,6 +9,7 @@ therefore follows three rules:
   depends on their values is made with `Site.decide`.
 """
 
+import atexit
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -21,6 +22,7 @@ import numpy as np
 from comlad.errors import ComladError
 from comlad.tensors import Array, Shapes, total_size
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
+from comlad_device.script._failures import failure_of_error
 from comlad_device.script._tensors import ModelTensors
 
 T = TypeVar("T")
@@ -141,6 +143,7 @@ def _connect(cleanup: ExitStack) -> ScriptChannel:
     except (EOFError, OSError) as error:
         raise ComladError(_explain_unreachable(invitation), code="unavailable") from error
     cleanup.callback(channel.close)
+    atexit.register(_announce_exit, channel)
     # Close the channel in forked workers, which would keep it open after the script is killed.
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=channel.close)
@@ -157,6 +160,14 @@ def _explain_unreachable(invitation: str) -> str:
         "a host. Put the launcher first, as in `srun comlad-device ... -- python train.py`. If "
         "this host cannot reach the server, set grpc_proxy or forward a port"
     )
+
+
+def _announce_exit(channel: ScriptChannel) -> None:
+    """Tell the device why a script exits that has used `comlad.join` without a `with` block."""
+    uncaught_error = getattr(sys, "last_value", None)
+    reason = "the script exited before the run was over"
+    with suppress(OSError):  # a `with` block has closed the channel
+        channel.send("error", reason=reason, failure=failure_of_error(uncaught_error))
 
 
 def _start_device(cleanup: ExitStack) -> str:

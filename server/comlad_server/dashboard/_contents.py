@@ -15,12 +15,20 @@ from comlad.config import read_fields
 from comlad.coordinator import Devices
 from comlad.files import write_file
 from comlad.rounds import byzantine_devices
-from comlad.runs import ReplyMeasures, RoundRecord, RunReader, site_metrics, translate_read_errors
+from comlad.runs import (
+    SITE_PREFIX,
+    ReplyMeasures,
+    RoundRecord,
+    RunReader,
+    site_metrics,
+    translate_read_errors,
+)
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10
 _SELECTION_KEYS = ("best", "stopped_early")  # the keys of summary.json about model selection
 _AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a plot may use
+_REPORTERS = "sites_behind_"  # starts the column with the number of sites behind a site metric
 # Downsampling shrinks a curve to this share of its limit, so that it need not run in every round.
 _DOWNSAMPLED_SHARE = 0.75
 
@@ -146,7 +154,12 @@ class RunContents:
 
     def _add_sites(self, combined: Mapping[str, float]) -> None:
         if metrics := site_metrics(combined):
-            self._sites.add(self._axes | metrics, metrics)
+            # The totals already include this evaluation.
+            reporters = self._run.totals.sites.get("reporters", {})
+            counts = {
+                _REPORTERS + SITE_PREFIX + name: len(ids) for name, ids in reporters.items() if ids
+            }
+            self._sites.add(self._axes | metrics | counts, metrics)
 
 
 class Curve:

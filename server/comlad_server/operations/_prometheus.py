@@ -77,6 +77,12 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
         status.metrics,
         labels=["name"],
     )
+    yield _metric(
+        "metric_sites",
+        "Number of sites that a combined site metric covers.",
+        {name: coverage.sites for name, coverage in status.coverage.items()},
+        labels=["name"],
+    )
     yield _metric("checkpoint_round", "Rounds in the newest checkpoint.", status.checkpoint_round)
     yield _metric(
         "round_seconds_total",
@@ -136,6 +142,14 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
         "caught",
         "1 for a device that an audit has excluded.",
         {device.device: {device.caught: 1} for device in status.devices if device.caught},
+        labels=["device", "reason"],
+    )
+    # Only the fixed reason is a label, because a site's text could add time series without limit.
+    failures = by_device(lambda device: device.site.failure)
+    yield _metric(
+        "latest_failure",
+        "1 for the reason of a device's latest failure.",
+        {device: {failure.reason: 1} for device, failure in failures.items() if failure},
         labels=["device", "reason"],
     )
     yield _metric(

@@ -9,7 +9,8 @@ from urllib.parse import unquote
 
 from comlad.coordinator import Membership
 from comlad.experiment import Experiment
-from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, Totals, printable
+from comlad.method import Failure, FailureReason
+from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, SiteTable, Totals, printable
 from comlad_server._events import Event, format_devices
 from comlad_server.checkpoints import Checkpoint
 
@@ -37,6 +38,8 @@ class StatusTracker:
         self._lock = threading.Lock()
         self._name = experiment.name
         self._rounds = experiment.rounds
+        self._devices = experiment.devices
+        self._seed = experiment.seed
         self._state = RunState.WAITING
         self._reason = ""
 
@@ -69,22 +72,29 @@ class StatusTracker:
                 self._faults[event["event"]] += 1
             self._update_run(event)
             self._update_devices(event)
+            self._update_sites(event)
             self.changes += 1
 
-    def restore(self, records: Iterable[RoundRecord], unfinished: dict[str, Any] | None) -> None:
-        """Add the rounds of a finished run to the status.
-
-        `unfinished` holds the byte counts of rounds that were opened but never recorded, if any.
-        """
+    def restore(self, records: Iterable[RoundRecord], summary: Mapping[str, Any]) -> None:
+        """Add the rounds and the summary of a finished run to the status."""
         for record in records:
             self.observe({"event": "round", "record": record})
+        self.observe({"event": "summary", "summary": summary})
+
+        unfinished = summary.get("unfinished")  # the bytes of rounds that have no record
         if unfinished:  # a finished run keeps only the total bytes, not those of each device
             self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
 
     def status(self) -> RunStatus:
         with self._lock:
+            sites = SiteTable(self._totals, self._devices, self._seed)
             status = RunStatus.from_totals(
-                self._totals, self._name, self._rounds, self._state, self._reason
+                self._totals,
+                sites,
+                name=self._name,
+                rounds=self._rounds,
+                state=self._state,
+                reason=self._reason,
             )
             return status._replace(
                 faults={**status.faults, **self._faults},
@@ -128,7 +138,9 @@ class StatusTracker:
         devices = event.get("devices", ())
         match event["event"]:
             case "round":
-                self._late = self._connected & event["record"].participation.missing
+                record = event["record"]
+                self._late = self._connected & record.participation.missing
+                self._late.difference_update(record.failures)  # such as a script that has skipped
             case "late":
                 self._late = self._connected.intersection(devices)
             case "ready":
@@ -141,6 +153,21 @@ class StatusTracker:
                 self._reasons[event["device"]] = printable(event["reason"])
             case "cut_off" | "revoked":
                 self._reasons |= dict.fromkeys(devices, printable(event["reason"]))
+
+    def _update_sites(self, event: Event) -> None:
+        """Show the sites' reports at once. The record of their round will repeat them."""
+        totals = self._totals
+        match event["event"]:
+            case "version" | "version_changed":
+                for device in event["devices"]:
+                    totals.site_totals.set_version(device, event["version"], totals.rounds)
+            case "site_failed":
+                failure = Failure(FailureReason(event["reason"]), event["text"])
+                round = None if event["is_final"] else totals.rounds
+                for device in event["devices"]:
+                    totals.site_totals.add_failure(device, failure, round)
+            case "summary":
+                totals.add_final_results(event["summary"])
 
     def _with_connection(self, status: DeviceStatus) -> DeviceStatus:
         return status._replace(

@@ -36,6 +36,10 @@ def test_leaves_out_columns_that_are_empty_or_do_not_fit() -> None:
         round_event(0, 3, claimed=CLAIMED, replies=replies, stray=stray)
     ).status()
 
-    lines = device_table(status, ["claimed", "measured", "reason"], width=28)
+    lines = device_table(status, ["reported", "measured", "failure"], width=36)
 
-    assert lines[1:3] == ["device  distance  last fault", "     0     12.35  a long rea"]
+    assert lines[1:4] == [
+        "device  distance  failure",
+        "     0     12.35  invalid message",
+        "        └ a long reason",
+    ]

@@ -71,10 +71,10 @@ def test_shows_what_devices_claim(run: Path, report: Report) -> None:
     printed = report(run)
 
     assert printed["by_device"][9]["claimed"] == {"samples": 10**12, **lies["9"]}
-    _, table = (run / "report.txt").read_text().split("claimed by the devices, not verified:")
-    assert "9  1,000,000,000,000        4" in table
+    sites, table = (run / "report.txt").read_text().split("of the devices, not verified:")
+    assert "1.00e+12" in sites
     assert "[red]x�" in table
-    assert "9   1e+300" in table
+    assert "9        4   1e+300" in table
 
 
 def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> None:
@@ -183,7 +183,7 @@ def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Rep
     assert 0 < printed["by_device"][3]["counted"] == slow["counted"] < 1
     assert f"device 3 counted in {slow['counted']:.0%} of the rounds" in text
     assert "the others were on time in every round" in text
-    assert "device  counted  staleness" in text
+    assert "weight  counted  staleness" in text
 
 
 @pytest.mark.parametrize("per_process", [1, 5])

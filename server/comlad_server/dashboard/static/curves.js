@@ -17,6 +17,8 @@ const increments = (smallest) => Array.from({ length: 308 - smallest }, (_, i) =
   [1, 2, 5].map((digit) => Number(`${digit}e${smallest + i}`))).flat();
 const INCREMENTS = increments(-16);
 const NO_METRICS = ['rounds', 'seconds', 'accepted', 'missing', 'rejected', 'stray'];
+// Starts the name of the column with the number of sites behind a site metric.
+const REPORTERS = 'sites_behind_';
 
 const SHARES = { min: { pad: 0.1, hard: 0 }, max: { pad: 0.1, hard: 1 } }; // no accuracy of 120 %
 
@@ -73,6 +75,7 @@ class Figure {
       const curve = this.metric in view.site_curve ? view.site_curve : view.curve;
       return [(curve[axis] ?? []).map((x) => x / AXES[axis].unit), curve[this.metric] ?? []];
     });
+    this.views = ids.map((id) => views.get(id));
     const { curve, experiment } = views.get(ids[0]) ?? {};
     // If the devices keep the training data, the server's loss is already that of its test samples.
     const isTrainingLoss = this.metric === 'loss' && experiment?.problem?.data !== 'devices';
@@ -165,6 +168,24 @@ class Figure {
     context.restore();
   }
 
+  /** The sites that the value of run i at x covers; empty unless it is a site metric. */
+  coverage(i, x) {
+    const { site_curve: curve = {}, status } = this.views[i] ?? {};
+    const counts = curve[`${REPORTERS}${this.metric}`];
+    const latest = status?.coverage[this.metric];
+    if (!counts) return '';
+    const [xs] = this.tables[i];
+    const row = counts.findLastIndex((sites, k) => hasValue(sites) && xs[k] <= x);
+    if (row < 0) return '';
+    if (!latest) return ` (${plural(counts[row], 'site')})`;
+
+    const sites = `${count(counts[row])} of ${plural(Math.max(latest.of, counts[row]), 'site')}`;
+    const isLatest = row === counts.length - 1 && counts[row] === latest.sites;
+    const hasShare = isLatest && latest.sites < latest.of && hasValue(latest.samples);
+    const noun = latest.without_count ? 'known samples' : 'samples';
+    return ` (${sites}${hasShare ? ` with ${percent(latest.samples, 0)} of the ${noun}` : ''})`;
+  }
+
   /** Write the values under the pointer, or otherwise the latest ones. */
   read() {
     const index = this.plot?.cursor.idx;
@@ -174,8 +195,11 @@ class Figure {
       // Runs are not measured at the same x: take the value before it.
       return this.plot.data[i + 1].slice(0, index + 1).findLast((y) => y !== undefined);
     });
-    const texts = values.map((value, i) =>
-      `${values.length > 1 ? `${this.labels[i]} ` : ''}${metricText(this.metric, value)}`);
+    const x = isPointed ? this.plot.data[0][index] : Infinity;
+    const texts = values.map((value, i) => {
+      const label = values.length > 1 ? `${this.labels[i]} ` : '';
+      return `${label}${metricText(this.metric, value)}${this.coverage(i, x)}`;
+    });
     if (isPointed) texts.push(`at ${number(this.plot.data[0][index])}`);
     write(this.reading, texts.join('   '));
   }
@@ -189,7 +213,8 @@ find('figures').append(...figures.map((figure) => figure.root));
 function renderCurves(ids) {
   const { curve, site_curve: sites } = views.get(ids[0]);
   const names = Object.keys({ ...curve, ...sites }).filter((name) =>
-    name.startsWith('site_') || (!NO_METRICS.includes(name) && !name.endsWith('_bytes')));
+    name.startsWith('site_')
+    || (!NO_METRICS.includes(name) && !name.endsWith('_bytes') && !name.startsWith(REPORTERS)));
   names.sort((one, other) => (one === 'update_norm') - (other === 'update_norm'));
   const axis = document.querySelector('[name=axis]:checked').value;
   figures[0].render(ids, names, axis);

@@ -1,5 +1,5 @@
 'use strict';
-// The table of devices. Rows are reused when the order changes, so that the table stays fast with
+// The table of sites. Rows are reused when the order changes, so that the table stays fast with
 // a thousand devices.
 
 const FEW_ROWS = 50;
@@ -8,23 +8,35 @@ let showsByzantine = false;
 
 /** A device's status as text, and its severity for sorting. */
 function condition(device, isRunOver) {
+  if (device.site.is_retired) return ['– retired', 0];
   if (device.caught) return ['✕ out', 5];
   if (!isRunOver && device.connected === false) return ['○ not connected', 3];
   if (!isRunOver && device.late) return ['◐ late', 2];
   if (device.rejected && !device.accepted) return ['✕ rejected', 4];
   if (device.missing && !device.accepted) return ['○ never replied', 3];
   if (!isRunOver && device.connected) return ['● connected', 0];
+  if (hasDroppedOut(device.site)) return ['○ dropped out', 3];
   return device.accepted ? ['✓ replied', 0] : ['– no reply', 1]; // such as before the first round
 }
 
-function faults({ missing, rejected, stray, reason, caught }) {
+/** Whether a site has stopped or disconnected since its update last counted. */
+function hasDroppedOut({ failure, last_counted: lastCounted }) {
+  const isGone = ['exception', 'signal', 'exited', 'disconnected'].includes(failure?.reason);
+  return isGone && hasValue(failure.round) && failure.round > (lastCounted ?? -1);
+}
+
+function describeFailure({ reason, round }) {
+  return `${reason} ${hasValue(round) ? `in round ${count(round)}` : 'after the last round'}`;
+}
+
+function faults({ missing, rejected, stray, reason, caught, site }) {
   if (caught) return caught;
   const replies = (value) => (value === 1 ? 'reply' : 'replies');
   return [
     missing && `${count(missing)} ${replies(missing)} missing`,
     rejected && `${count(rejected)} ${replies(rejected)} rejected`,
     stray && `${count(stray)} stray ${replies(stray)}`,
-    reason && `last: ${reason}`,
+    reason && reason !== site.failure?.text && `last: ${reason}`,
   ].filter(Boolean).join('; ');
 }
 
@@ -55,13 +67,64 @@ function nameSiteColumns(devices) {
  * A column sorts by `value`, and displays `text` of that value. It is hidden if no device has a
  * value.
  */
+const DEVICE = { name: 'Device', value: (device) => device.device, text: String };
+const STATE = { name: 'State', value: (device) => device.severity };
+const FAILURE = {
+  name: 'Latest failure',
+  hint: 'A site states the reason itself if its script has failed',
+  value: ({ site }) => site.failure && describeFailure(site.failure),
+  text: (value) => value ?? '',
+};
+const DISTANCE = {
+  name: 'Distance', value: (device) => device.distance, text: (value) => number(value, 3),
+};
+const countOrDash = (value) => (hasValue(value) ? count(value) : '–');
 const COLUMNS = [
-  { name: 'Device', value: (device) => device.device, text: String },
-  { name: 'State', value: (device) => device.severity },
-  { name: 'Distance', value: (device) => device.distance, text: (value) => number(value, 3) },
+  DEVICE,
+  { name: 'Name', value: ({ site }) => site.name || null, text: (value) => value ?? '' },
+  STATE,
+  {
+    name: 'Rounds counted',
+    hint: 'The rounds whose step used an update from this site, without rolled-back rounds',
+    value: ({ site }) => site.counted,
+    text: count,
+    isNumber: true,
+    isLowUnusual: true,
+  },
+  {
+    name: 'Last counted',
+    hint: 'The last round that used an update from this site',
+    value: ({ site }) => site.last_counted,
+    text: countOrDash,
+    isNumber: true,
+    isLowUnusual: true,
+  },
+  {
+    name: 'Claimed samples',
+    hint: 'The number of training samples that the site reported',
+    value: ({ site }) => site.samples,
+    text: countOrDash,
+    isNumber: true,
+  },
+  {
+    name: 'Weight',
+    hint: 'The share of the total weight, after any cap',
+    value: ({ site }) => site.weight,
+    text: (value) => (hasValue(value) ? percent(value, 0) : '–'),
+    isNumber: true,
+  },
+  {
+    name: 'Version',
+    hint: 'The version of the script, as the site reported it',
+    value: ({ site }) => site.version || null,
+    text: (value) => value ?? '–',
+    className: 'version',
+  },
+  FAILURE,
+  DISTANCE,
   { name: 'Reply time', value: (device) => device.seconds, text: milliseconds, isNumber: true },
   {
-    name: 'Counted',
+    name: 'Share counted',
     hint: 'The share of the rounds whose step used an update from this device',
     value: (device) => device.counted,
     text: (value) => percent(value, 0),
@@ -86,7 +149,7 @@ const COLUMNS = [
   { name: 'Sent', value: (device) => device.bytes.up.message, text: bytes, isNumber: true },
   { name: 'Received', value: (device) => device.bytes.down.message, text: bytes, isNumber: true },
 ];
-const [DEVICE, STATE, DISTANCE] = COLUMNS;
+const cellOf = (row, column) => row.children[COLUMNS.indexOf(column)];
 const order = { column: undefined, isDescending: false };
 
 for (const column of COLUMNS) {
@@ -106,10 +169,12 @@ find('headings').append(...COLUMNS.map((column) => column.heading));
 
 function sorted(devices) {
   const { column, isDescending } = order;
-  const value = (device) => column.value(device) ?? -1;
+  const isText = devices.some((device) => typeof column.value(device) === 'string');
+  const value = (device) => column.value(device) ?? (isText ? '' : -1);
+  const compare = (one, other) => (isText ? one.localeCompare(other) : one - other);
   const sign = isDescending ? -1 : 1;
   return [...devices].sort((one, other) =>
-    sign * (value(one) - value(other)) || one.device - other.device);
+    sign * compare(value(one), value(other)) || one.device - other.device);
 }
 
 function renderDevices({ experiment, status, byzantine }) {
@@ -165,11 +230,12 @@ function tableNote({ devices, bytes: { up, down } }) {
 
 function newRow() {
   const row = element('tr', {}, ...COLUMNS.map((column) =>
-    element('td', { className: column.isNumber ? 'number' : '' }, element('span'))));
-  row.children[0].append(element('span', { className: 'mark' }));
-  row.children[1].append(element('small'));
-  row.children[2].append(element('i'));
-  row.children[2].className = 'distance';
+    element('td', { className: column.isNumber ? 'number' : column.className ?? '' }, element('span'))));
+  cellOf(row, DEVICE).append(element('span', { className: 'mark' }));
+  cellOf(row, STATE).append(element('small'));
+  cellOf(row, FAILURE).append(element('small', { className: 'error' }));
+  cellOf(row, DISTANCE).append(element('i'));
+  cellOf(row, DISTANCE).className = 'distance';
   return row;
 }
 
@@ -183,10 +249,11 @@ function fill(row, device, columns, marked, limit) {
     const text = column === STATE ? device.condition : column.text(column.value(device));
     write(cell.firstChild, text);
   });
-  write(row.children[0].lastChild, isMarked ? '◆ Byzantine' : '');
-  write(row.children[1].lastChild, faults(device));
+  write(cellOf(row, DEVICE).lastChild, isMarked ? '◆ Byzantine' : '');
+  write(cellOf(row, STATE).lastChild, faults(device));
+  write(cellOf(row, FAILURE).lastChild, device.site.failure?.text ?? '');
   const share = limit ? Math.min(device.distance ?? 0, limit) / limit : 0;
-  row.children[2].lastChild.style.width = `${60 * share}%`;
+  cellOf(row, DISTANCE).lastChild.style.width = `${60 * share}%`;
 }
 
 function renderButton(devices, byzantine) {

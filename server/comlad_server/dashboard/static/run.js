@@ -47,6 +47,9 @@ function renderRun({ experiment, status, selection }) {
   write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
+  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+  write(find('site-warnings'), status.site_warnings.map(sentence).join('\n'));
+  find('site-warnings').hidden = !status.site_warnings.length;
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;
   const mismatches = describeMismatchedBuilds(status.devices);

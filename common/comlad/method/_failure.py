@@ -1,0 +1,35 @@
+"""The reason why a site did not contribute to a round."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class FailureReason(StrEnum):
+    """A fixed reason. It says nothing about a site's data, so it is always reported."""
+
+    # A site reports these reasons about its script.
+    EXCEPTION = "exception"
+    SIGNAL = "signal"
+    EXITED = "exited"  # it ended without an error before the run was over
+    NON_FINITE = "non-finite update"
+    SKIPPED = "skipped"
+
+    # The server observes these reasons itself.
+    DISCONNECTED = "disconnected"
+    LATE = "late"  # it was connected, but no update had arrived when the round closed
+    REJECTED = "rejected"
+    SUSPENDED = "suspended"
+    EXCLUDED = "excluded"
+    LOST_STATE = "lost state"
+
+    @property
+    def ends_script(self) -> bool:
+        """True if the site's script is no longer running."""
+        return self in (FailureReason.EXCEPTION, FailureReason.SIGNAL, FailureReason.EXITED)
+
+
+class Failure(NamedTuple):
+    """A reason, and optional details. A site sends its `text` only with --share-errors."""
+
+    reason: FailureReason
+    text: str = ""

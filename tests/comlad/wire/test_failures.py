@@ -1,0 +1,63 @@
+import pytest
+
+from comlad.errors import MessageError
+from comlad.method import Failure, FailureReason
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    DECLINED,
+    WORKING,
+    ReadyClaims,
+    encode_declined,
+    encode_ready,
+    parse_declined,
+    parse_failure,
+    parse_ready,
+)
+
+
+def declined(reason: int, text: str = "") -> bytes:
+    failure = pb.Failure(reason=reason, text=text)  # type: ignore[arg-type]
+    return pb.TrainRequest(declined=pb.Declined(failure=failure)).SerializeToString()
+
+
+def test_a_declined_without_a_reason_means_skipped() -> None:
+    assert parse_declined(DECLINED) == Failure(FailureReason.SKIPPED)
+
+
+def test_an_honest_text_of_any_length_fits() -> None:
+    failure = Failure(FailureReason.NON_FINITE, "\U0001f600" * 5000 + "\ud800")
+
+    assert parse_declined(encode_declined(failure)).text == "\U0001f600" * 199 + "…"
+
+
+def test_sanitizes_a_hostile_text() -> None:
+    message = pb.Failure(reason=pb.FAILURE_REASON_SIGNAL, text="a\nb\x1b\u202e\u2028" + "c" * 9999)
+
+    text = parse_failure(message, ends_script=True).text
+
+    assert text.startswith("a�b���c")
+    assert len(text) == 200
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        declined(pb.FAILURE_REASON_UNSPECIFIED),
+        declined(pb.FAILURE_REASON_EXCEPTION),
+        declined(99),
+        declined(pb.FAILURE_REASON_SKIPPED, "x" * 2000),
+        DECLINED + WORKING,
+    ],
+    ids=["no reason", "a crash", "unknown reason", "too large", "two events"],
+)
+def test_refuses_an_invalid_declined(data: bytes) -> None:
+    with pytest.raises(MessageError):
+        parse_declined(data)
+
+
+@pytest.mark.parametrize("version", ["=cmd", "-1", "a b", "a\n", "<b>", "[red]", "é", "a" * 65])
+def test_refuses_a_version_that_could_be_markup_or_a_formula(version: str) -> None:
+    ready = encode_ready(ReadyClaims(script_version=version))
+
+    with pytest.raises(MessageError, match="script_version"):
+        parse_ready(ready, 1, needs_samples=False)

@@ -1,0 +1,162 @@
+"""The operator learns what each site did, and each site learns what became of its updates."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+import tomli_w
+from cluster import PATIENCE_S, read_rounds, run_comlad, serving, summary_in, wait_until
+
+import comlad
+from comlad.method import Failure, FailureReason
+from comlad.runs import RunReader
+from comlad.wire import encode_failure_report
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+
+# Each argument is a fault, "KIND:DEVICE:ROUND". Device 0 has the most samples and the worst score.
+SCRIPT = """
+import os, sys, time
+from pathlib import Path
+import numpy as np
+import comlad
+
+def has_fault(kind, round):
+    return f"{kind}:{run.device}:{round}" in sys.argv
+
+model = {"w": np.zeros(2)}
+with comlad.join(model) as run:
+    score = {"accuracy": 0.9 if run.device else 0.5}
+    for round in run:
+        round.report(score)
+        model["w"] += np.nan if has_fault("nan", round.number) else 1
+        if has_fault("raise", round.number):
+            raise KeyError("patient 17")
+        if has_fault("kill", round.number):
+            os.kill(os.getpid(), 9)
+        while has_fault("wait", round.number) and not Path("continue").exists():
+            time.sleep(0.01)
+        round.send(samples=100 if run.device else 700)
+    if has_fault("raise", "final"):
+        raise KeyError("patient 18")
+    run.report(score)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    comlad.save_initial({"w": np.zeros(2)}, "initial.safetensors")
+    Path("train.py").write_text(SCRIPT)
+
+
+def experiment(**devices: Any) -> dict[str, Any]:
+    problem = {"kind": "external", "initial": os.path.abspath("initial.safetensors")}
+    return {"name": "e", "rounds": 4, "preset": "fedavg", "devices": devices, "problem": problem}
+
+
+def run(engine: str, *faults: str, count: int, options: tuple[str, ...] = (), **keys: Any) -> Any:
+    tables = experiment(count=count, command=["python", "train.py", *faults], **keys)
+    Path("e.toml").write_text(tomli_w.dumps(tables))
+    run_comlad("run", "e.toml", "--engine", engine, "--out", engine, *options)
+    return summary_in(Path(engine))
+
+
+@contextmanager
+def site(address: str, device: int, *command: str) -> Iterator[subprocess.Popen[str]]:
+    variables = {**os.environ, "COMLAD_SERVER": address, "COMLAD_DEVICE": str(device)}
+    arguments = [sys.executable, *command]
+    with subprocess.Popen(arguments, env=variables, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def failures(summary: dict[str, Any]) -> list[Any]:
+    return [row["failure"] and tuple(row["failure"].values()) for row in summary["site_table"]]
+
+
+def test_both_engines_show_the_same_table_and_count_the_same_bytes() -> None:
+    faults = ("kill:0:2", "nan:1:1", "raise:2:final")
+
+    simulated, networked = (run(engine, *faults, count=4) for engine in ("inprocess", "processes"))
+
+    assert simulated["site_table"] == networked["site_table"]
+    assert failures(networked) == [
+        ("signal", 2, ""),
+        ("non-finite update", 1, ""),
+        ("exception", None, ""),
+        None,
+    ]
+    assert [row["counted"] for row in networked["site_table"]] == [2, 3, 4, 4]
+    assert [row["weight"] for row in networked["site_table"]] == [0.7, 0.1, 0.1, 0.1]
+    assert networked["sites"] == simulated["sites"]
+    assert any("2 of 4 sites with 20% of the samples" in text for text in networked["warnings"])
+    skipped_rounds = [read_rounds(Path(engine))[1] for engine in ("inprocess", "processes")]
+    assert len({line["bytes"]["up"]["message"] for line in skipped_rounds}) == 1
+    assert len({line["bytes"]["down"]["message"] for line in skipped_rounds}) == 1
+
+
+def test_a_resumed_run_counts_repeated_rounds_once_and_reports_a_new_script() -> None:
+    run("inprocess", count=2, options=("--checkpoint-every=2",))
+    Path("train.py").write_text(f"{SCRIPT}# changed\n")
+    earlier = min(Path("inprocess/checkpoints").glob("*2*"))
+
+    options = (f"--resume-from={earlier}", "--resume")
+    summary = run("inprocess", count=2, options=options, names=["Lyon", "Oslo"])
+
+    reader = RunReader(Path("inprocess"))
+    list(reader.read())
+    rows = summary["site_table"]
+    assert [(row["name"], row["counted"]) for row in rows] == [("Lyon", 4), ("Oslo", 4)]
+    assert [device.site.to_json() for device in reader.status().devices] == rows
+    assert any(f"to {rows[0]['version']} in round 2" in text for text in summary["warnings"])
+
+
+def test_the_server_and_the_sites_learn_why_updates_are_missing(tmp_path: Path) -> None:
+    Path("old.py").write_text(f"{SCRIPT}# old\n")
+    Path("broken.py").write_text("import patient_19")
+    device = ("-m", "comlad_device")
+    commands = {
+        0: (*device, "--share-errors", "--", sys.executable, "train.py", "raise:0:3"),
+        1: ("old.py", "raise:1:3"),
+        2: ("train.py", "wait:2:1"),
+        3: ("train.py",),
+    }
+    tables = experiment(count=5, quorum=1, deadline_s=5)
+    with serving(tables, tmp_path) as server, ExitStack() as stack:
+        with site(server.address, 4, *device, "--", sys.executable, "broken.py") as broken:
+            broken.communicate(timeout=PATIENCE_S)
+        sites = [stack.enter_context(site(server.address, i, *commands[i])) for i in commands]
+        rounds_file = tmp_path / "out/rounds.jsonl"
+        wait_until(lambda: len(rounds_file.read_text().splitlines()) >= 2)
+
+        with grpc.insecure_channel(server.address) as channel, pytest.raises(grpc.RpcError) as lie:
+            forged = encode_failure_report([2], bytes(16), Failure(FailureReason.SIGNAL))
+            channel.unary_unary("/comlad.v1.TrainingService/ReportFailure")(forged)
+        Path("continue").touch()
+        summary = server.finish()
+        slow_log = sites[2].communicate(timeout=PATIENCE_S)[1]
+
+    reasons = [failure and failure[0] for failure in failures(summary)]
+    assert lie.value.code() == grpc.StatusCode.ALREADY_EXISTS
+    assert [reasons[device] for device in (0, 1, 2, 4)] == [
+        "exception",
+        "exception",
+        "late",
+        "exception",
+    ]
+    assert failures(summary)[0][2] == "KeyError: 'patient 17'"
+    assert json.dumps(summary).count("patient") == 1  # only device 0 shares its errors
+    old_version = summary["site_table"][1]["version"]
+    assert any(f"script: {old_version} on device 1, " in text for text in summary["warnings"])
+    assert "round 1: the server did not use the update, because it is late" in slow_log
