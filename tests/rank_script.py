@@ -22,7 +22,7 @@ import comlad
 KEEP_LOCAL = ["head.*"]
 
 
-class Network(nn.Module):
+class Network(nn.Module):  # type: ignore[misc]
     """Has uneven and empty shards, a frozen bias, tied weights, buffers and a local head."""
 
     input_mean: torch.Tensor

@@ -22,7 +22,7 @@ Samples = list[dict[str, torch.Tensor]]
 Train = Callable[[Samples], None]
 
 
-class Regression(nn.Module):
+class Regression(nn.Module):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(0)

@@ -138,11 +138,13 @@ def test_the_server_and_the_sites_learn_why_updates_are_missing(tmp_path: Path) 
             broken.communicate(timeout=PATIENCE_S)
         sites = [stack.enter_context(site(server.address, i, *commands[i])) for i in commands]
         rounds_file = tmp_path / "out/rounds.jsonl"
-        wait_until(lambda: len(rounds_file.read_text().splitlines()) >= 2)
+        wait_until(lambda: len(rounds_file.read_text().splitlines()) >= 2, "two rounds")
 
-        with grpc.insecure_channel(server.address) as channel, pytest.raises(grpc.RpcError) as lie:
-            forged = encode_failure_report([2], bytes(16), Failure(FailureReason.SIGNAL))
-            channel.unary_unary("/comlad.v1.TrainingService/ReportFailure")(forged)
+        forged = encode_failure_report([2], bytes(16), Failure(FailureReason.SIGNAL))
+        with grpc.insecure_channel(server.address) as channel:
+            report: Any = channel.unary_unary("/comlad.v1.TrainingService/ReportFailure")
+            with pytest.raises(grpc.RpcError) as lie:
+                report(forged)
         Path("continue").touch()
         summary = server.finish()
         slow_log = sites[2].communicate(timeout=PATIENCE_S)[1]

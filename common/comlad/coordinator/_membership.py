@@ -28,7 +28,8 @@ class Membership:
 
     def applied_to(self, devices: Devices) -> Devices:
         """Return the [devices] table with this membership; raises ConfigError if it is invalid."""
-        return replace(devices, **asdict(self))
+        names = devices.names and devices.names[: self.count]
+        return replace(devices, names=names, **asdict(self))
 
     def to_json(self) -> dict[str, Any]:
         """The keys that are set."""

@@ -66,6 +66,7 @@ class _RecordedScript:
     initial: Vector | None = None
     has_local_tensors: bool = False
     wants_best: bool = False
+    version: str = ""
 
     def lacks_state(self, state: StateVectors) -> bool:
         return False

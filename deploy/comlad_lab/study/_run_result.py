@@ -186,7 +186,7 @@ class RunResult:
         rounds = np.array(self.rounds)
         final_round = rounds[-1]
         if final_round == 0:  # the run has only evaluated its initial model
-            return curve
+            return np.asarray(curve)
         is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
         return np.extract(is_selected, curve)
 

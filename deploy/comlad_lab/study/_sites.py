@@ -67,7 +67,7 @@ def check_variants(experiments: Sequence[Experiment]) -> None:
         message = "[network] cannot be combined with --listen, because real sites have real links"
         raise ConfigError(f"{message}; remove the table", key="network", code="conflict")
 
-    values_by_key = {
+    values_by_key: dict[str, set[object]] = {
         "attack": {repr(experiment.attack) for experiment in experiments},
         "devices.byzantine": {experiment.devices.byzantine for experiment in experiments},
         "devices.command": {experiment.devices.command for experiment in experiments},
