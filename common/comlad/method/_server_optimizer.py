@@ -7,10 +7,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.blocks import blocks
 from comlad.estimators import Vector
 from comlad.method._aggregator import Skipped
 from comlad.process.memory import patched
-from comlad.steps import Adam, Sgd, Step, StepState, blocks
+from comlad.steps import Adam, Sgd, Step, StepState
 
 # If a sum of float32 squares is below this value, some terms may have underflowed to zero.
 _MIN_EXACT_SQUARE = 1e-25

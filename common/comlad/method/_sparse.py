@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Context, SparseAggregator
-from comlad.steps import blocks
+from comlad.blocks import blocks
 
 # The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
 # temporary arrays small compared with the model.

@@ -10,13 +10,13 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from comlad.blocks import blocks
 from comlad.config import format_ids
 from comlad.coordinator import Membership
 from comlad.errors import ConfigError
 from comlad.method import Failure, FailureReason
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
-from comlad.steps import blocks
 
 # For each measurement, one number per device; None if the reply was not accepted or the number is
 # not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is

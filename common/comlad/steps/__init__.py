@@ -8,7 +8,7 @@ FedAdam and FedYogi.
 from comlad.config import Registry
 from comlad.steps._fedopt import FedAdam, FedYogi
 from comlad.steps._local_optimizers import Optimizer
-from comlad.steps._protocol import DependsOnRounds, Step, StepState, blocks
+from comlad.steps._protocol import DependsOnRounds, Step, StepState
 from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd
 
 __all__ = [
@@ -22,7 +22,6 @@ __all__ = [
     "Sgd",
     "Step",
     "StepState",
-    "blocks",
 ]
 
 STEPS: Registry[Step] = Registry(

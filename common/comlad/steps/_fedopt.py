@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from comlad.blocks import blocks
 from comlad.config import MomentumFactor, PositiveFloat
 from comlad.process.memory import recycled
-from comlad.steps._protocol import StepState, Vector, blocks
+from comlad.steps._protocol import StepState, Vector
 from comlad.steps._server_optimizers import ScheduledStep
 
 # The names of the arrays in a step's state.

@@ -11,6 +11,7 @@ from importlib import import_module
 from math import sqrt
 from typing import Any
 
+from comlad.blocks import blocks
 from comlad.config import (
     NEEDS_PYTORCH,
     MomentumFactor,
@@ -23,7 +24,7 @@ from comlad.config import (
     write_fields,
 )
 from comlad.errors import ConfigError
-from comlad.steps._protocol import Vector, blocks
+from comlad.steps._protocol import Vector
 
 
 @dataclass(frozen=True, slots=True)

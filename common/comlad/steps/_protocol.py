@@ -4,7 +4,7 @@ In round t, a step computes the next model x_{t+1} from the model x_t and the ag
 devices' vectors. The model has Q parameters.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Protocol, Self, runtime_checkable
 
 from numpy.typing import NDArray
@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 Vector = NDArray[Any]  # with the model's dtype
 # The named arrays that a step keeps between rounds, such as its momentum.
 StepState = Mapping[str, Vector]
-# The number of coordinates that a step updates at a time, so that temporaries stay in the cache.
-_BLOCK = 2**15
 
 
 class Step(Protocol):
@@ -44,8 +42,3 @@ class DependsOnRounds(Protocol):
 
     def resolved(self, rounds: int) -> Self:
         """Return a copy of the step with that default filled in for a run of `rounds` rounds."""
-
-
-def blocks(dimension: int) -> Iterator[slice]:
-    """Split `dimension` coordinates into consecutive cache-sized slices."""
-    return (slice(start, start + _BLOCK) for start in range(0, dimension, _BLOCK))

@@ -11,6 +11,7 @@ from typing import Annotated, Self
 
 import numpy as np
 
+from comlad.blocks import blocks
 from comlad.config import (
     MomentumFactor,
     NonNegativeFloat,
@@ -21,7 +22,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.process.memory import recycled
-from comlad.steps._protocol import StepState, Vector, blocks
+from comlad.steps._protocol import StepState, Vector
 
 # The hint in errors about a run that would continue after its cosine schedule has ended.
 ENDED_SCHEDULE = (
