@@ -21,6 +21,7 @@ from comlad.audit import (
     has_same_arithmetic,
     why_honest_hosts_may_fail,
 )
+from comlad.compression import Attachments
 from comlad.config import error_context, require
 from comlad.coordinator import events
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
@@ -346,8 +347,9 @@ def _replay_server(
         for device, sent in read_replies(directory, round).items():
             # Such a reply was rejected in the run too, or was modified, which `_compare` detects.
             with suppress(MessageError):
-                indices = sent.indices + sent.before + sent.after
-                opened.replies.accept(device, sent.values, indices, recorded.steps.get(device, 0))
+                steps = recorded.steps.get(device, 0)
+                attached = Attachments(steps=steps, commitment=sent.before + sent.after)
+                opened.replies.accept(device, sent.values, sent.indices, attached)
 
         arrivals.end_exchanges(coordinator)
         reasons = kept.verify(is_drawn=round in drawn)

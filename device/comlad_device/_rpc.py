@@ -193,14 +193,16 @@ async def fetch_estimator_state(
     chunks = _fetch(
         stream.channel, "FetchEstimatorState", request, limit=max_message_bytes, log=log
     )
+    data = bytearray()
     try:
-        data = b"".join([chunk async for chunk in chunks if chunk])
+        async for chunk in chunks:
+            data += chunk
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
             return None
         raise
 
-    server_state = decode_estimator_state(data, width, group.method.dtype)
+    server_state = decode_estimator_state(memoryview(data), width, group.method.dtype)
     try:
         return estimator.recover(server_state, assignment.model)
     except KeyError as error:

@@ -183,8 +183,8 @@ class StateUploads:
 
     def _decode(self, upload: _Upload) -> None:
         """Set the `state` or the `failure` of an upload whose last chunk has arrived."""
-        data = bytes(upload.data)
-        upload.data.clear()
+        data = memoryview(upload.data)
+        upload.data = bytearray()
         try:
             state = decode_estimator_state(data, self._method.width, self._method.dtype)
         except MessageError:

@@ -24,6 +24,7 @@ from loopback import loopback_server, run_on_loopback
 from parity import replay, run_simulated
 
 from comlad.audit import Auditor
+from comlad.compression import Attachments
 from comlad.experiment import prepare, read_experiment
 from comlad.runs import RunReader
 from comlad.wire import ReadyClaims, encode_ready
@@ -124,10 +125,14 @@ def test_a_device_with_an_unknown_state_recovers(
 ) -> None:
     received = Auditor.received
 
-    def forget(auditor: Auditor, device: int, values: bytes, indices: bytes) -> bytes:
+    def forget(
+        auditor: Auditor, device: int, values: bytes, indices: bytes, attached: Attachments
+    ) -> None:
         has_recovered = device in auditor.replies.cohort.recovered
         is_forgotten = device == auditor.replies.plan.round == 2 and not has_recovered
-        return received(auditor, device, values, bytes(64) if is_forgotten else indices)
+        if is_forgotten:
+            attached = Attachments(commitment=bytes(64))
+        received(auditor, device, values, indices, attached)
 
     monkeypatch.setattr(Auditor, "received", forget)
     tables = HONEST | DM21 | {"audit": HONEST["audit"] | {"keep_replies": True}}

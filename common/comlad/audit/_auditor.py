@@ -24,7 +24,7 @@ from comlad.audit._commitments import EMPTY_DIGEST, Case, RawReplies, SentReply,
 from comlad.audit._debts import Debt, Debts
 from comlad.audit._settings import Audit, Draw, needs_commitments
 from comlad.audit._verifier import Verdict, Verifier
-from comlad.compression import Buffer
+from comlad.compression import Attachments, Buffer
 from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
 from comlad.estimators import LAST_MODEL, Vector
@@ -250,9 +250,9 @@ class Auditor(RoundHook):
         """Audit the recorded replies, and use the recorded findings instead of new ones."""
         self._replayed = recorded.audit
 
-    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        """Keep a reply, and return its index bytes without the commitment."""
-        return self.replies.add(device, values, indices)
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        """Keep a reply, and check its commitment."""
+        self.replies.add(device, values, indices, attached.commitment)
 
     def work_while_waiting(self) -> Iterator[Work]:
         return self.debts.collect()

@@ -1,7 +1,7 @@
 """The evidence for an audit: raw replies, and the devices' commitments to their private states.
 
 A device's private state is the part that the server has no copy of, such as momenta or errors. Each
-reply ends with the SHA-256 of that state before and after the round, and an audited device uploads
+reply contains the SHA-256 of that state before and after the round, and an audited device uploads
 the state. The first digest must equal the second digest of the device's last accepted reply.
 Otherwise a device could invent a state that explains any reply.
 """
@@ -88,22 +88,21 @@ class RawReplies:
         ignored = self.cohort.excluded | self.cohort.with_status(ReplyStatus.SUSPENDED)
         return {device: reply for device, reply in self._sent.items() if device not in ignored}
 
-    def add(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        """Keep a reply, and return its index bytes without the commitment at their end.
+    def add(self, device: int, values: Buffer, indices: bytes, commitment: bytes) -> None:
+        """Keep a reply.
 
         Raises:
-            MessageError: The commitment is too short, or does not start from a known state.
+            MessageError: The commitment has the wrong size, or does not start from a known state.
         """
         if self.committed is None:
             self._sent[device] = SentReply(values, indices)
-            return indices
+            return
 
-        commitment = indices[-COMMITMENT_BYTES:]
-        if len(commitment) < COMMITMENT_BYTES:
+        if len(commitment) != COMMITMENT_BYTES:
             reason = (
                 f"the state commitment has {len(commitment)} bytes instead of {COMMITMENT_BYTES}"
             )
-            raise MessageError(reason, key="indices", code="wrong-size")
+            raise MessageError(reason, key="commitment", code="wrong-size")
         before = commitment[:DIGEST_BYTES]
         after = commitment[DIGEST_BYTES:]
 
@@ -116,11 +115,9 @@ class RawReplies:
             is_known = before in allowed_digests
         if not is_known:  # not proof of an attack: a restart of both ends can cause it
             reason = "the reply does not start from the state that the device committed to"
-            raise MessageError(reason, Status.ABORTED, key="indices", code="mismatch")
+            raise MessageError(reason, Status.ABORTED, key="commitment", code="mismatch")
 
-        index_bytes = indices[:-COMMITMENT_BYTES]
-        self._sent[device] = SentReply(values, index_bytes, before=before, after=after)
-        return index_bytes
+        self._sent[device] = SentReply(values, indices, before=before, after=after)
 
     def plan_of(self, device: int) -> RoundPlan:
         """The plan that a device replied to; in asynchronous rounds it may be an earlier one."""
@@ -173,7 +170,7 @@ class _KeptStates:
 
 
 class CommittedStates:
-    """The device's half of audits: appends commitments to payloads, and keeps the states."""
+    """The device's half of audits: adds commitments to payloads, and keeps the states."""
 
     def __init__(self, estimator: Estimator) -> None:
         self._estimator = estimator
@@ -182,7 +179,7 @@ class CommittedStates:
     def __call__(
         self, devices: Sequence[int], payloads: Payloads, before: DeviceStates, after: DeviceStates
     ) -> Payloads:
-        """Append the digests of each device's private states to its payload's index bytes."""
+        """Add the digests of each device's private states to its payload."""
         committed = list(payloads)
         for slot, (device, payload) in enumerate(zip(devices, payloads, strict=True)):
             if payload is None:
@@ -192,7 +189,7 @@ class CommittedStates:
                 before=private_state(self._estimator, before.get(device, NO_STATE).estimator),
                 after=private_state(self._estimator, after.get(device, NO_STATE).estimator),
             )
-            committed[slot] = replace(payload, index_bytes=payload.index_bytes + commitment)
+            committed[slot] = replace(payload, commitment=commitment)
         return committed
 
     def find(self, device: int, digest: bytes) -> StateVectors | None:

@@ -20,6 +20,9 @@ from comlad.compression._chain import (
 from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import Identity, Natural
 from comlad.compression._protocol import (
+    NO_ATTACHMENTS,
+    SAMPLES_BYTES,
+    Attachments,
     Buffer,
     Compressor,
     Draws,
@@ -42,6 +45,9 @@ from comlad.config import Registry
 
 __all__ = [
     "COMPRESSORS",
+    "NO_ATTACHMENTS",
+    "SAMPLES_BYTES",
+    "Attachments",
     "Buffer",
     "ChunkQuantization",
     "Compressor",

@@ -9,7 +9,7 @@ transmits only a short *mask key*, from which both sides derive the mask.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Literal, Protocol, cast, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
@@ -36,6 +36,19 @@ Preserved = Literal["nothing", "equality", "linearity"]
 _BATCH_COORDINATES = 2**16
 
 
+class Attachments(NamedTuple):
+    """The fields that a reply has besides its compressed vector; see `Payload`."""
+
+    steps: int = 0
+    buffers: bytes = b""
+    commitment: bytes = b""
+    samples: int = 0
+
+
+NO_ATTACHMENTS = Attachments()
+SAMPLES_BYTES = 8  # the size of `Attachments.samples` in a message, unless it is 0
+
+
 @dataclass(slots=True, eq=False)  # not frozen: that would slow down compressing short vectors
 class Payload:
     """A compressed vector C(g). Only the bytes are sent; the server decodes the numbers from them.
@@ -50,6 +63,9 @@ class Payload:
             otherwise 0.
         buffers: The bytes of the device's model buffers, such as BatchNorm statistics; empty if
             they are unchanged.
+        commitment: In an audited run, the digests of the device's private state before and after
+            this reply; empty if it has no private state.
+        samples: The number of samples that a training script has stated; 0 if it has stated none.
     """
 
     values: NDArray[Any]
@@ -58,6 +74,12 @@ class Payload:
     index_bytes: bytes = b""
     steps: int = 0
     buffers: bytes = b""
+    commitment: bytes = b""
+    samples: int = 0
+
+    @property
+    def attachments(self) -> Attachments:
+        return Attachments(self.steps, self.buffers, self.commitment, self.samples)
 
     def check(self, dimension: int) -> None:
         """Raise MessageError unless the values and indices form a vector of this length."""
@@ -74,6 +96,17 @@ class Payload:
             row.fill(0)
             # Casting during the assignment takes up to four times as long.
             row[self.indices] = self.values.astype(row.dtype, copy=False)
+
+
+def scaled_floor(numbers: NDArray[np.int64], factor: int, divisor: int) -> NDArray[np.int64]:
+    """Return ⌊n · factor / divisor⌋ for ascending n ≥ 0, even if the products exceed 64 bits."""
+    if int(numbers[-1]) * factor < 2**63:
+        return numbers * factor // divisor
+    # Floats give the quotient to within 1, for results below 2^50. The remainder is then small, so
+    # it is exact although both of its terms wrap around.
+    estimate = (numbers * (factor / divisor)).astype(np.int64)
+    remainder = numbers * factor - estimate * divisor
+    return estimate + remainder // divisor
 
 
 def check_value_count(values: NDArray[Any], count: int) -> None:

@@ -16,7 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.compression._protocol import Draws, Indices, MaskScope, Preserved, alpha_from_delta
+from comlad.compression._protocol import (
+    Draws,
+    Indices,
+    MaskScope,
+    Preserved,
+    alpha_from_delta,
+    scaled_floor,
+)
 from comlad.compression._quantizers import ceil_div
 from comlad.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
@@ -120,7 +127,8 @@ class RandomSparsification(DataIndependentSparsifier):
         if dimension <= _MAX_SHORT_DIMENSION:
             return _short_subsets([draws], dimension, count)[0]
         indices = draws.rng.choice(dimension, count, replace=False, shuffle=False)
-        return np.sort(indices.astype(np.uint32)).astype(np.int64)  # uint32 sorts twice as fast
+        narrow = indices.astype(_index_type(dimension))  # uint32 sorts twice as fast
+        return np.sort(narrow).astype(np.int64)
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         dimension = len(vectors[0])
@@ -198,14 +206,19 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
     mask = np.empty(count, np.int64)
     for start in range(0, count, _BLOCK_CELLS):
         end = min(start + _BLOCK_CELLS, count)
-        cells = np.arange(start, end + 1, dtype=np.uint64)
-        boundaries = (cells * dimension // count).astype("u4")
+        cells = np.arange(start, end + 1)
+        boundaries = scaled_floor(cells, dimension, count).astype(_index_type(dimension))
         # Keep only 31 random bits, so that adding the round does not overflow.
         initial_offsets = cell_numbers[start:end] >> 1
         offsets = (initial_offsets + round) % np.diff(boundaries)
         mask[start:end] = boundaries[:-1] + offsets
     mask.flags.writeable = False
     return mask
+
+
+def _index_type(dimension: int) -> type[np.unsignedinteger]:
+    """The faster of uint32 and uint64 that holds all numbers up to `dimension`."""
+    return np.uint32 if dimension < 2**32 else np.uint64
 
 
 def _short_subsets(draws: Sequence[Draws], dimension: int, count: int) -> list[Indices]:
@@ -261,32 +274,46 @@ def _first_distinct(key: bytes, length: int, count: int) -> Indices:
     expected_draws = -length * np.log1p(-count / length)
     draw_count = int(expected_draws + 4 * np.sqrt(count)) + 16
     while True:
-        # Pack each index and its position in the sequence into one integer, for a fast sort.
-        pairs = _to_indices(keyed_numbers(key, draw_count), length) << _HALF_BITS
-        pairs |= np.arange(draw_count, dtype=np.uint64)
-        pairs.sort()
-
-        indices = pairs >> _HALF_BITS
-        is_first_occurrence = np.ones(draw_count, bool)
-        np.not_equal(indices[1:], indices[:-1], out=is_first_occurrence[1:])
-        pairs = pairs[is_first_occurrence]
-        indices = indices[is_first_occurrence]
+        sequence = _to_indices(keyed_numbers(key, draw_count), length)
+        indices, positions = _first_occurrences(sequence, length)
         if len(indices) >= count:
             break
         draw_count *= 2
 
     # Too many distinct indices were drawn, so keep those that occur first in the sequence.
     if len(indices) > count:
-        positions = pairs & _LOW_HALF
         last_position = np.partition(positions, count - 1)[count - 1]
         indices = indices[positions <= last_position]
     return indices.astype(np.int64)
 
 
+def _first_occurrences(
+    sequence: NDArray[np.uint64], length: int
+) -> tuple[NDArray[np.uint64], NDArray[np.integer]]:
+    """The distinct indices below `length` in a sequence, ascending, and their first positions."""
+    if max(length, len(sequence)) > 2**32:
+        return np.unique(sequence, return_index=True)
+
+    # Pack each index and its position in the sequence into one integer, for a faster sort.
+    pairs = sequence << _HALF_BITS
+    pairs |= np.arange(len(sequence), dtype=np.uint64)
+    pairs.sort()
+
+    indices = pairs >> _HALF_BITS
+    is_first = np.ones(len(sequence), bool)
+    np.not_equal(indices[1:], indices[:-1], out=is_first[1:])
+    return indices[is_first], pairs[is_first] & _LOW_HALF
+
+
 def _to_indices(numbers: NDArray[np.uint64], length: int) -> NDArray[np.uint64]:
-    """Map each random 64-bit number m to the index ⌊m · length / 2^64⌋, for `length` < 2^32."""
-    # The full product needs 96 bits, so multiply the two halves of m separately.
-    factor = np.uint64(length)
-    carry = ((numbers & _LOW_HALF) * factor) >> _HALF_BITS
-    indices: NDArray[np.uint64] = ((numbers >> _HALF_BITS) * factor + carry) >> _HALF_BITS
+    """Map each random 64-bit number m to the index ⌊m · length / 2^64⌋."""
+    # The full product needs 128 bits, so multiply the halves of both factors separately.
+    high = numbers >> _HALF_BITS
+    low = numbers & _LOW_HALF
+    length_high, length_low = (np.uint64(half) for half in divmod(length, 2**32))
+    middle = high * length_low + ((low * length_low) >> _HALF_BITS)
+    indices: NDArray[np.uint64] = middle >> _HALF_BITS
+    if length_high:
+        carry = (low * length_high + (middle & _LOW_HALF)) >> _HALF_BITS
+        indices += high * length_high + carry
     return indices

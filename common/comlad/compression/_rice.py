@@ -19,6 +19,8 @@ from numpy.typing import NDArray
 from comlad.compression._protocol import Indices
 from comlad.errors import ErrorCode, MessageError
 
+_MAX_STRING_BYTES = 2**31 - 1  # numpy's limit for the length of a byte string
+
 
 def encode_indices(indices: Indices, dimension: int) -> bytes:
     """The Rice code of ascending indices below Q = `dimension`."""
@@ -52,7 +54,7 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     bits = np.zeros((rows, 8 * row_bytes), np.uint8)
     # Write the low bits of all gaps. Only their high bits then remain in `gaps`.
     if width > 0:
-        words = gaps.astype("u1" if width <= 8 else "<u4")
+        words = gaps.astype(np.min_scalar_type(2**width - 1).newbyteorder("<"))
         gap_bits = np.unpackbits(words.view(np.uint8), bitorder="little").reshape(rows, count, -1)
         for bit in range(width):
             bits[:, bit:unary_start:width] = gap_bits[:, :, bit]
@@ -68,8 +70,11 @@ def encode_rows(indices: Indices, dimension: int) -> list[bytes]:
     np.add.accumulate(positions_by_row, axis=1, out=positions_by_row)
     bits.ravel()[positions] = 1
 
+    packed = np.packbits(bits, bitorder="little")
+    if row_bytes > _MAX_STRING_BYTES:
+        return [row.tobytes().rstrip(b"\0") for row in packed.reshape(rows, -1)]
     # numpy's fixed-width byte strings drop trailing zero bytes, as the code requires.
-    codes: list[bytes] = np.packbits(bits, bitorder="little").view(f"S{row_bytes}").tolist()
+    codes: list[bytes] = packed.view(f"S{row_bytes}").tolist()
     return codes
 
 
@@ -116,10 +121,10 @@ def _to_bit_rows(codes: Sequence[bytes], max_bytes: int) -> NDArray[np.uint8]:
             f"expected at most {max_bytes} bytes of indices, but got {size}", "wrong-size"
         )
 
-    padded = np.array(codes, f"S{max(size, 1)}")
-    if padded.tolist() != list(codes):  # `tolist` drops trailing zero bytes
+    if any(code.endswith(b"\0") for code in codes):
         raise _indices_error("the Rice code of the indices ends with a zero byte")
-    return np.unpackbits(padded.view(np.uint8), bitorder="little").reshape(len(codes), -1)
+    padded = np.frombuffer(b"".join([code.ljust(size or 1, b"\0") for code in codes]), np.uint8)
+    return np.unpackbits(padded, bitorder="little").reshape(len(codes), -1)
 
 
 def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:

@@ -30,6 +30,7 @@ from comlad.compression._protocol import (
     Sparsifier,
     check_indices,
     is_batched,
+    scaled_floor,
     wrong_size,
 )
 from comlad.compression._rice import decode_rows, encode_rows, max_index_bytes
@@ -259,7 +260,7 @@ class TopK(BaseSparsifier):
         """Return the chunk boundaries from 0 to Q, and the number of kept coordinates per chunk."""
         chunk_length = min(self.chunk or dimension, dimension)
         boundaries = np.append(np.arange(0, dimension, chunk_length), dimension)
-        kept_before_boundary = boundaries * self.kept_count(dimension) // dimension
+        kept_before_boundary = scaled_floor(boundaries, self.kept_count(dimension), dimension)
         return boundaries, np.diff(kept_before_boundary)
 
 

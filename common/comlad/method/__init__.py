@@ -28,7 +28,6 @@ from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extr
 from comlad.method._failure import Failure, FailureReason
 from comlad.method._local_steps import COUNTER_NAMES, Local
 from comlad.method._local_update import (
-    SAMPLES_TRAILER_BYTES,
     LocalResult,
     LocalUpdate,
     ScriptResult,
@@ -55,7 +54,6 @@ __all__ = [
     "MAX_EXTRAS_BYTES",
     "MAX_UPDATES",
     "NO_EXTRAS",
-    "SAMPLES_TRAILER_BYTES",
     "AggregatorInput",
     "Collector",
     "DeviceMethod",

@@ -387,7 +387,7 @@ class _Payloads:
 
     Args:
         shares_indices: True if all devices send the same coordinates. The payloads then share one
-            array of indices. Otherwise each array is converted to int32, to save memory.
+            array of indices. Otherwise each array is converted to int32 if it fits, to save memory.
         dtype: Values of a wider type are converted to this type; None keeps all types.
     """
 
@@ -400,7 +400,8 @@ class _Payloads:
         for device, payload in zip(devices, payloads, strict=True):
             indices: Any = payload.indices
             values = payload.values
-            if indices is not None and not self._shares_indices:
+            fits_int32 = indices is not None and indices[-1:].max(initial=0) < 2**31
+            if fits_int32 and not self._shares_indices:
                 indices = indices.astype(np.int32)
             if self._dtype is not None and values.itemsize > self._dtype.itemsize:
                 values = values.astype(self._dtype)

@@ -36,8 +36,6 @@ from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rou
 # The gradient of each device, and the new state of its optimizer or script, if any.
 LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 
-# The size of the sample count that follows the index bytes of a weighted update.
-SAMPLES_TRAILER_BYTES = 8
 # From this number of parameters on, computing only the coordinates that are sent saves time.
 _MIN_LAZY_DIMENSION = 2**14
 
@@ -395,7 +393,7 @@ class ScriptUpdate(LocalUpdate):
     def finalize_payloads(
         self, devices: Sequence[int], payloads: list[Payload | None]
     ) -> list[Payload | None]:
-        """Drop the payloads of scripts that sent no update, and append any sample counts."""
+        """Drop the payloads of scripts that sent no update, and add any sample counts."""
         return [
             _with_sample_count(self.scripts[device].result(), payload)
             for device, payload in zip(devices, payloads, strict=False)
@@ -408,11 +406,10 @@ def _no_states(count: int) -> Sequence[StateVectors]:
 
 
 def _with_sample_count(result: ScriptResult, payload: Payload | None) -> Payload | None:
-    """Append the script's sample count, if any, to the payload; None if it sends no update."""
+    """Add the script's sample count, if any, to the payload; None if it sends no update."""
     if payload is None or result.change is None:
         return None
-    trailer = result.samples.to_bytes(SAMPLES_TRAILER_BYTES, "little") if result.samples else b""
-    return replace(payload, index_bytes=payload.index_bytes + trailer)
+    return replace(payload, samples=result.samples)
 
 
 class _LazyGradients(LocalUpdate):

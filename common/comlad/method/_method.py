@@ -176,13 +176,13 @@ class Method(DeviceMethod):
     aggregator: RoundAggregator
     optimizer: ServerOptimizer
     seed: int  # the seed of the server's random streams
-    trailer_bytes: int = 0  # the bytes that features such as audits append to each reply
+    claim_bytes: int = 0  # the size of each reply's commitment or sample count, if it needs one
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
 
     @property
     def extra_bytes(self) -> int:
-        """The size of a payload beyond its compressed vector: the trailers and the buffers."""
-        return self.trailer_bytes + self.initial_buffers.nbytes
+        """The size of a payload beyond its compressed vector: the claims and the buffers."""
+        return self.claim_bytes + self.initial_buffers.nbytes
 
     @cached_property
     def max_payload_bytes(self) -> int:

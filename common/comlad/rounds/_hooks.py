@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer
+from comlad.compression import Attachments, Buffer
 from comlad.coordinator import Cohort
 from comlad.estimators import StateVectors, Vector
 from comlad.rounds._plan import Plans, RoundPlan, ServerState
@@ -89,12 +89,8 @@ class RoundHook:
     def replay(self, recorded: Any) -> None:
         """See the recorded `Participation` of the open round, if a run is being replayed."""
 
-    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        """See a reply before it is decoded, and return its index bytes without the hook's trailer.
-
-        Raise MessageError to reject the reply.
-        """
-        return indices
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        """See a reply before it is decoded. Raise MessageError to reject it."""
 
     def work_while_waiting(self) -> Iterable[Work]:
         """The work to do whenever a server wakes up while it waits for devices."""

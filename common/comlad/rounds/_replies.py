@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer, Payload, mask_for, read_all
+from comlad.compression import NO_ATTACHMENTS, Attachments, Buffer, Payload, mask_for, read_all
 from comlad.coordinator import Coordinator, ReplyStatus, events
 from comlad.errors import MessageError, Status
 from comlad.method import Method, is_finite
@@ -63,21 +63,22 @@ class Replies:
         earliest = min(self.cohort.round_of(device) for device in devices)
         return self.plans[earliest]
 
-    def accept(self, device: int, values: Buffer, indices: bytes, steps: int = 0) -> None:
+    def accept(
+        self, device: int, values: Buffer, indices: bytes, attached: Attachments = NO_ATTACHMENTS
+    ) -> None:
         """Accept a single reply, or raise the error that `accept_all` finds."""
-        errors = self.accept_all([(device, values, indices)], steps=[steps])
+        errors = self.accept_all([(device, values, indices)], [attached])
         if errors:
             raise errors[0]
 
     def accept_all(
-        self, replies: Sequence[Reply], steps: Sequence[int] = (), buffers: Sequence[bytes] = ()
+        self, replies: Sequence[Reply], attachments: Sequence[Attachments] = ()
     ) -> dict[int, Exception]:
         """Validate replies and accept the valid ones.
 
         Args:
             replies: The device id, value bytes and index bytes of each reply.
-            steps: The `Payload.steps` of each reply. 0 or an empty sequence means all local steps.
-            buffers: The `Payload.buffers` of each reply; empty if no reply has any.
+            attachments: The other fields of each reply; empty if no reply has any.
 
         Returns:
             The error of each failed reply, keyed by its position in `replies`, in ascending order.
@@ -89,14 +90,13 @@ class Replies:
         expected = self.cohort.expected
         # The replies to decode, by the identity of their compressor and then by position.
         by_compressor: dict[int, list[tuple[int, Reply]]] = defaultdict(list)
-        for position, (device, values, indices) in enumerate(replies):
+        for position, reply in enumerate(replies):
+            device = reply[0]
             try:
                 if device in expected and device not in seen:
                     seen.add(device)
-                    if steps and steps[position]:
-                        self._claim_steps(device, steps[position])
-                    self._read_buffers(device, buffers[position] if buffers else b"")
-                    reply = self._apply_hooks(device, values, indices)
+                    attached = attachments[position] if attachments else NO_ATTACHMENTS
+                    self._read_attachments(reply, attached)
                     compressor = self.compressors[device]
                     by_compressor[id(compressor)].append((position, reply))
                 elif self._is_ignored(device):
@@ -141,11 +141,14 @@ class Replies:
             return False
         return self.cohort.status(device) in (ReplyStatus.EXCLUDED, ReplyStatus.SUSPENDED)
 
-    def _apply_hooks(self, device: int, values: Buffer, indices: bytes) -> Reply:
-        """Show a reply to the hooks, which remove their trailers from its index bytes."""
+    def _read_attachments(self, reply: Reply, attached: Attachments) -> None:
+        """Check and record a reply's attachments, and show the reply to the hooks."""
+        device, values, indices = reply
+        if attached.steps:
+            self._claim_steps(device, attached.steps)
+        self._read_buffers(device, attached.buffers)
         for hook in self._hooks:
-            indices = hook.received(device, values, indices)
-        return device, values, indices
+            hook.received(device, values, indices, attached)
 
     def _claim_steps(self, device: int, steps: int) -> None:
         """Record a device's claimed step count. It is used by audits and replays only."""

@@ -20,7 +20,8 @@ from comlad.runs import ByteCount, Direction, MessagePart
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._control import parse_event
-from comlad.wire._pieces import as_field, parse, total_size, windows
+from comlad.wire._pieces import as_field, total_size, windows
+from comlad.wire._views import parse_large
 
 # Chunks are small, because a disconnect loses the chunk in transit. One takes 1 s at 0.5 Mbit/s.
 ARRAYS_CHUNK_BYTES = 2**16
@@ -37,6 +38,8 @@ _DTYPE_BY_CODE: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
 _CODE_BY_DTYPE = {dtype: code for code, dtype in _DTYPE_BY_CODE.items()}
 # An upper bound on the bytes for the name, type and shape of a state vector.
 _VECTOR_FRAMING_BYTES = 256
+_ALIGNMENT = 8  # the size of the widest element
+_MAX_FIELDS = 2**12  # of a Dataset at all levels; each array counts as six
 _CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have one entry per subset, so each of N devices would download 16 N
 # bytes for them. They are therefore run-length encoded if their length is in this range and they
@@ -99,7 +102,7 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
     return EncodedDataset(pieces)
 
 
-def decode_dataset(data: bytes, sha256: bytes) -> Arrays:
+def decode_dataset(data: Buffer, sha256: bytes) -> Arrays:
     """Decode a dataset; raises MessageError if it is malformed or has a different digest."""
     digest = hashlib.sha256(data).digest()
     if digest != sha256:
@@ -177,7 +180,7 @@ def estimator_state_bound(width: int, vectors: int) -> int:
     return vectors * (8 * width + _VECTOR_FRAMING_BYTES)
 
 
-def decode_estimator_state(data: bytes, width: int, dtype: DTypeLike = np.float64) -> StateVectors:
+def decode_estimator_state(data: Buffer, width: int, dtype: DTypeLike = np.float64) -> StateVectors:
     """Decode a state; raises MessageError unless its vectors are finite and fit the model."""
     arrays = _decode(data)
     for name, array in arrays.items():
@@ -238,17 +241,26 @@ def count_state_message(
     byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
-def _decode(data: bytes, *, allows_run_lengths: bool = False) -> Arrays:
+def _decode(data: Buffer, *, allows_run_lengths: bool = False) -> Arrays:
+    """Decode read-only arrays. An array that makes up most of `data` shares its memory."""
+    dataset, views = parse_large(dataset_pb2.Dataset, data, _MAX_FIELDS)
     # Keep only the last array of each name. A short message could otherwise repeat a run-length
     # encoded array, and have it expanded many times.
-    arrays = {array.name: array for array in parse(dataset_pb2.Dataset, data).arrays}
-    return {name: _decode_array(array, allows_run_lengths) for name, array in arrays.items()}
+    by_name = {array.name: array for array in dataset.arrays}
+
+    arrays = {}
+    for name, array in by_name.items():
+        content = views.of(array.data)
+        is_aligned = np.frombuffer(content, np.uint8).ctypes.data % _ALIGNMENT == 0
+        if not is_aligned or 2 * len(content) < len(data):  # a view keeps all of `data` in memory
+            content = bytes(content)
+        arrays[name] = _decode_array(array, content, allows_run_lengths)
+    return arrays
 
 
-def _decode_array(array: dataset_pb2.Array, allows_run_lengths: bool) -> NDArray[Any]:
+def _decode_array(array: dataset_pb2.Array, data: Buffer, allows_run_lengths: bool) -> NDArray[Any]:
     dtype = _DTYPE_BY_CODE.get(array.element_type)
     shape = tuple(array.shape)
-    data = array.data
     if dtype is None:
         message = f"the array {array.name!r} has the unknown element type {array.element_type}"
         raise MessageError(message, key="element_type")

@@ -190,28 +190,35 @@ def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None =
     """Encode the fields that all streams share; with `base`, the model is sent as a delta."""
     dtype_name = downlink.dtype or f"float{8 * plan.model.itemsize}"
     model = np.ascontiguousarray(plan.model, np.dtype(dtype_name).newbyteorder("<"))
-    message, payload = _without_model(plan)
+    others, payload = _without_model(plan)
     if base is None:
         # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then
         # aligned, and a device can use it without a copy.
         field = as_field(MODEL_FIELDS[dtype_name], [model.view(np.uint8).data])
-        return _Encoded([*field, message.SerializeToString()], payload + model.nbytes)
+        return _Encoded([*field, *others], payload + model.nbytes)
 
     # Compare bit patterns, because 0.0 and -0.0 are equal as floats.
     bits = np.dtype(f"u{plan.model.itemsize}")
     changed = np.flatnonzero(plan.model.view(bits) != base.model.view(bits))
     values = model[changed].tobytes()
     indices = encode_indices(changed, len(model))
-    message.model_change.base_plan_id = base.plan_id
-    message.model_change.indices = indices
-    setattr(message.model_change, dtype_name, values)
-    return _Encoded([message.SerializeToString()], payload + len(values) + len(indices))
+    field = _change_field(base.plan_id, indices, values, dtype_name)
+    return _Encoded([*field, *others], payload + len(values) + len(indices))
+
+
+def _change_field(base_plan_id: int, indices: bytes, values: Buffer, dtype: str) -> list[Buffer]:
+    """The field Round.model_change. Protobuf itself cannot serialize more than 2 GiB."""
+    pieces: list[Buffer] = [pb.ModelChange(base_plan_id=base_plan_id).SerializeToString()]
+    if indices:
+        pieces += as_field(pb.ModelChange.INDICES_FIELD_NUMBER, [indices])
+    pieces += as_field(pb.ModelChange.DESCRIPTOR.fields_by_name[dtype].number, [values])
+    return as_field(pb.Round.MODEL_CHANGE_FIELD_NUMBER, pieces)
 
 
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
     """The shared fields of a Round, with the updates from index `first` on as its model."""
     assert plan.sent is not None
-    message, payload = _without_model(plan)
+    others, payload = _without_model(plan)
     updates = plan.sent.updates[first:]
     base = updates[0].base if updates else plan.sent.id
 
@@ -227,10 +234,10 @@ def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
         payload += update.payload_bytes
 
     field = as_field(pb.Round.MODEL_UPDATES_FIELD_NUMBER, pieces)
-    return _Encoded([*field, message.SerializeToString()], payload)
+    return _Encoded([*field, *others], payload)
 
 
-def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
+def _without_model(plan: RoundPlan) -> tuple[list[Buffer], int]:
     """The shared fields other than the model, and the size of their payload."""
     message = pb.Round(
         round=plan.round,
@@ -239,7 +246,6 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
         full_round=plan.full_round,
         max_staleness=plan.max_staleness,
         model_id=0 if plan.sent is None else plan.sent.id,
-        buffers=plan.buffers.tobytes(),
         extras=plan.extras.data,
     )
     # Even with fixed tasks, audits change the permutation when they exclude a device.
@@ -249,8 +255,11 @@ def _without_model(plan: RoundPlan) -> tuple[pb.Round, int]:
         if not is_omitted:
             message.permutation = permutation.astype(index_type(len(plan.tasks))).tobytes()
 
+    pieces: list[Buffer] = [message.SerializeToString()]
+    if len(plan.buffers):
+        pieces += as_field(pb.Round.BUFFERS_FIELD_NUMBER, [plan.buffers.tobytes()])
     payload = len(plan.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
-    return message, payload
+    return pieces, payload
 
 
 def _is_identity(permutation: NDArray[np.intp]) -> bool:

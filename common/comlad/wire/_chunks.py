@@ -3,18 +3,16 @@
 from collections import Counter
 from collections.abc import Set
 from contextlib import suppress
-from typing import NamedTuple
-
-from google.protobuf.message import DecodeError
+from typing import Any, NamedTuple
 
 from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import MIN_CHUNK_BYTES, field_number, read_varint, split_field, too_large
+from comlad.wire._pieces import MIN_CHUNK_BYTES, Event, field_number, read_varint, too_large
+from comlad.wire._views import MIN_VIEWED_BYTES, parse_with_views
 
-# For smaller chunks, copying the data is faster than locating it.
-_MIN_VIEWED_BYTES = 2**17
+_CHUNK_FIELDS = 5  # a Chunk and its four fields
 _ALIGNMENT = 8  # the size of the widest number in a message
 
 _Stream = tuple[int, ...]
@@ -25,31 +23,30 @@ class ChunkView(NamedTuple):
 
     plan_id: int
     offset: int
-    data: memoryview
+    data: Buffer
     last: bool
 
 
 Chunk = pb.Chunk | ChunkView
 
 
-def view_chunk(message: Buffer, field: int) -> ChunkView | None:
-    """Parse a large message that consists of one Chunk, without copying the chunk's data.
+def view_chunk(message: Buffer, event: Event) -> ChunkView | None:
+    """Parse a large `event` message that consists of one Chunk, without copying the chunk's data.
 
-    `field` is the Chunk's field number. The result is None if the message is small or has any other
-    form; the caller then uses protobuf's parser.
+    The result is None if the message is small or has any other form; the caller then uses
+    protobuf's parser.
     """
-    if len(message) < _MIN_VIEWED_BYTES or field_number(message[0]) != field:
+    if len(message) < MIN_VIEWED_BYTES or field_number(message[0]) != event.CHUNK_FIELD_NUMBER:
+        return None
+    viewed = parse_with_views(event, message, _CHUNK_FIELDS)
+    if viewed is None:
         return None
 
-    try:
-        # Unpacking raises ValueError unless the field occurs exactly once.
-        _, [body] = split_field(memoryview(message), field, max_fields=1)
-        rest, [data] = split_field(body, pb.Chunk.DATA_FIELD_NUMBER, max_fields=4)
-        chunk = pb.Chunk.FromString(rest)
-    except (ValueError, DecodeError):
-        return None
+    parsed: Any = viewed[0]
+    chunk = parsed.chunk
+    data = viewed[1].of(chunk.data)
     # A large rest consists of unknown fields. The view would hide their size from the flood limit.
-    if len(rest) > len(data):
+    if 2 * len(data) < len(message):
         return None
     return ChunkView(plan_id=chunk.plan_id, offset=chunk.offset, data=data, last=chunk.last)
 

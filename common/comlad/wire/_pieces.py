@@ -32,23 +32,24 @@ _CHUNKS_PER_MESSAGE = 64
 _SHORT_PIECE_BYTES = 2**10
 
 M = TypeVar("M", bound=Message)
-_Event = type[pb.TrainRequest] | type[pb.TrainResponse]
+Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 
 # A protobuf tag has the wire type in its low bits, and the field number in the remaining bits.
 _WIRE_TYPE_BITS = 3
 _WIRE_TYPE_MASK = 0b111
 _VARINT = 0
 _LENGTH_DELIMITED = 2
-_FIXED32 = 5
+_FIXED_BYTES = {1: 8, 5: 4}  # the size of a fixed64 and a fixed32, by wire type
 # Each byte of a varint has seven bits of the number, and a flag that is set if more bytes follow.
 _VARINT_VALUE_MASK = 0x7F
 VARINT_CONTINUES = 0x80
-_MAX_VARINT_BYTES = 5
+_MAX_VARINT_BYTES = 10
+_MAX_TAG_BYTES = 2  # enough for all field numbers of this protocol
 _VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the smallest varints of 1 to 5 bytes
 
 
 def split_message(
-    event: _Event, plan_id: int, pieces: list[Buffer], offset: int = 0
+    event: Event, plan_id: int, pieces: list[Buffer], offset: int = 0
 ) -> Iterator[list[Buffer]]:
     """Yield the pieces of a small message, or of each chunk of a large one from `offset` on."""
     size = total_size(pieces)
@@ -86,7 +87,7 @@ def chunk_size(size: int, receivers: int = 1) -> int:
 
 
 def encode_chunk(
-    event: _Event, plan_id: int, pieces: list[Buffer], start: int, end: int
+    event: Event, plan_id: int, pieces: list[Buffer], start: int, end: int
 ) -> list[Buffer]:
     """Encode a byte range of a message as a Chunk within an `event` message.
 
@@ -111,53 +112,39 @@ def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
     return [field_head(number, total_size(pieces)), *pieces]
 
 
-def split_field(
-    message: memoryview, number: int, max_fields: int
-) -> tuple[bytes, list[memoryview]]:
-    """Separate the fields with this `number` from the rest of a serialized message.
+def read_field(message: memoryview, start: int) -> tuple[int, memoryview | None, int]:
+    """Read the field of a serialized message that begins at `start`.
 
     Returns:
-        A serialized message with all other fields, and a view of each matching field's value.
+        The field's number, its content if it has bytes or a message, and the offset after it.
 
     Raises:
-        ValueError: The message is malformed, has more than `max_fields` fields, or has a field that
-            this protocol does not use. The caller then falls back to protobuf's parser.
+        ValueError: The field is malformed, or has a form that this protocol does not use.
     """
-    wanted_tag = _length_delimited_tag(number)
-    others: list[memoryview] = []
-    matches: list[memoryview] = []
-    end = 0
-    while end < len(message) and len(others) + len(matches) < max_fields:
-        start = end
-        value_start, end = _value_bounds(message, start)
-        if message[start] == wanted_tag:
-            matches.append(message[value_start:end])
-        else:
-            others.append(message[start:end])
+    tag, after_tag = read_varint(message, start)
+    if after_tag - start > _MAX_TAG_BYTES:
+        raise ValueError(f"the tag at offset {start} is too long")
 
-    if end != len(message):
-        raise ValueError(f"fields of {end} bytes in a message of {len(message)}")
-    return b"".join(others), matches
-
-
-def _value_bounds(message: memoryview, start: int) -> tuple[int, int]:
-    """The start and end of the value of the field whose one-byte tag is at `start`."""
-    tag = message[start]
     wire_type = tag & _WIRE_TYPE_MASK
-    if tag >= VARINT_CONTINUES or wire_type not in (_VARINT, _LENGTH_DELIMITED, _FIXED32):
-        raise ValueError(f"tag {tag}")
+    content = None
+    if wire_type == _LENGTH_DELIMITED:
+        size, content_start = read_varint(message, after_tag)
+        end = content_start + size
+        content = message[content_start:end]
+    elif wire_type == _VARINT:
+        _, end = read_varint(message, after_tag)
+    elif wire_type in _FIXED_BYTES:
+        end = after_tag + _FIXED_BYTES[wire_type]
+    else:
+        raise ValueError(f"unsupported wire type {wire_type}")
 
-    after_tag = start + 1
-    if wire_type == _FIXED32:
-        return after_tag, after_tag + 4
-    varint_value, after_varint = read_varint(message, after_tag)
-    if wire_type == _VARINT:
-        return after_tag, after_varint
-    return after_varint, after_varint + varint_value  # the varint is the value's length
+    if end > len(message):
+        raise ValueError(f"a field ends at offset {end} of a message of {len(message)} bytes")
+    return field_number(tag), content, end
 
 
 def field_number(tag: int) -> int:
-    """The field number in a one-byte tag."""
+    """The field number in a tag."""
     return tag >> _WIRE_TYPE_BITS
 
 
@@ -166,7 +153,7 @@ def _length_delimited_tag(number: int) -> int:
 
 
 def read_varint(data: memoryview, start: int) -> tuple[int, int]:
-    """Read a varint of at most five bytes; return its value and the offset after it."""
+    """Read a varint; return its value and the offset after it, or raise ValueError."""
     number = 0
     for position, byte in enumerate(data[start : start + _MAX_VARINT_BYTES]):
         number |= (byte & _VARINT_VALUE_MASK) << (7 * position)

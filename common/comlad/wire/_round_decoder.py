@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.compression import Payload, decode_indices, mask_for, mask_scope
+from comlad.compression import Buffer, Payload, decode_indices, mask_for, mask_scope
 from comlad.errors import MessageError
 from comlad.method import (
     MASK_KEY_BYTES,
@@ -28,8 +28,8 @@ from comlad.rounds import Assignment, LastAccepted, read_buffers
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._broadcast import MODEL_FIELDS, index_type
 from comlad.wire._chunks import Assembly, Chunk, view_chunk
-from comlad.wire._control import parse_response
-from comlad.wire._pieces import VARINT_CONTINUES, field_head, parse, require_size
+from comlad.wire._pieces import VARINT_CONTINUES, field_head, require_size
+from comlad.wire._views import NO_VIEWS, Views, parse_large
 from comlad.wire._welcome import Welcome
 
 _Notice = pb.Rejection | pb.Checkpoints | pb.StateRequest | pb.FinalModel | pb.Finished | pb.Unused
@@ -43,9 +43,10 @@ _TYPES: dict[str, np.dtype[Any]] = {
     "float16": np.dtype("<f2"),
 }
 _ROUND_FIELD = pb.TrainResponse.ROUND_FIELD_NUMBER
-_CHUNK_FIELD = pb.TrainResponse.CHUNK_FIELD_NUMBER
 # Enough for the tags and lengths of a Round and its model.
-_HEAD_BYTES = 12
+_HEAD_BYTES = 22
+# An upper bound on the fields of a Round at all levels. Each ModelUpdate counts as five.
+_MAX_FIELDS = 5 * MAX_UPDATES + 32
 # An upper bound on the bytes of one device's slot, task, mask key and last accepted reply.
 _SLOT_FIELD_BYTES = 45
 
@@ -125,17 +126,18 @@ class RoundDecoder:
             return 0, 0
         return self._assembly.size, self._assembly.claimed_size
 
-    def decode(self, data: bytes) -> Event | None:
+    def decode(self, data: Buffer) -> Event | None:
         """Decode a message, or raise MessageError; returns None for every chunk except the last."""
-        message: object = view_chunk(data, _CHUNK_FIELD)
+        message: object = view_chunk(data, pb.TrainResponse)
         model = None
+        views = NO_VIEWS
         if message is None:
-            message, model = self._parse(data)
+            message, model, views = self._parse(data)
         if isinstance(message, Chunk):
             whole = self._add_chunk(message)
             if whole is None:
                 return None
-            message, model = self._parse(whole)
+            message, model, views = self._parse(whole)
 
         if isinstance(message, _Notice):
             return message
@@ -144,7 +146,7 @@ class RoundDecoder:
             reason = f"unexpected {kind} message during a run"
             raise MessageError(reason, key="event", code="unexpected")
 
-        self._previous = self._decode_round(message, model)
+        self._previous = self._decode_round(message, model, views)
         if self._copy is not None:
             self._copy.keep(self._previous.model, message)
         return self._previous
@@ -168,8 +170,8 @@ class RoundDecoder:
             self._assembly = None
         return whole
 
-    def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None]:
-        """Parse a TrainResponse, and return its event and possibly its model.
+    def _parse(self, data: bytes | memoryview) -> tuple[object, _Model | None, Views]:
+        """Parse a TrainResponse, and return its event, possibly its model, and its large fields.
 
         If the event is a Round whose first field is the model, the model is returned separately and
         left out of the Round. It is then a view of `data` if it is aligned, whereas protobuf would
@@ -187,15 +189,18 @@ class RoundDecoder:
                 if not model.flags.aligned:
                     model = model.copy()
                 model.flags.writeable = False
-                return parse(pb.Round, data[end:]), model
+                rest, views = parse_large(pb.Round, memoryview(data)[end:], _MAX_FIELDS)
+                return rest, model, views
 
-        response = parse_response(data)
+        response, views = parse_large(pb.TrainResponse, data, _MAX_FIELDS)
         event = response.WhichOneof("event")
         if event is None:
-            return None, None
-        return getattr(response, event), None
+            return None, None, views
+        if event == "chunk":
+            response.chunk.data = bytes(views.of(response.chunk.data))
+        return getattr(response, event), None, views
 
-    def _find_model(self, data: bytes | memoryview) -> _ModelField | None:
+    def _find_model(self, data: Buffer) -> _ModelField | None:
         """Locate the model, if it is the first field of the message's event."""
         heads = bytes(data[:_HEAD_BYTES])
         # Skip the Round's one-byte tag and its length, which is a varint.
@@ -209,7 +214,7 @@ class RoundDecoder:
                 return _ModelField(tag_offset, tag_offset + len(head), dtype)
         return None
 
-    def _decode_round(self, message: pb.Round, model: _Model | None) -> Assignment:
+    def _decode_round(self, message: pb.Round, model: _Model | None, views: Views) -> Assignment:
         """Validate a Round. `model` is set if `_parse` has already taken it out of the message."""
         slots = self._decode_slots(message)
         participants = self._slot_count if slots is None else len(slots)
@@ -230,7 +235,7 @@ class RoundDecoder:
         extras.check(self._extra_fields)
 
         if model is None:
-            model = self._decode_model(message)
+            model = self._decode_model(message, views)
         elif message.WhichOneof("model") is not None:
             raise _invalid("model", "is set twice")
         if model.dtype != self._dtype:
@@ -252,7 +257,7 @@ class RoundDecoder:
             last_accepted=last_accepted,
             slots=slots,
             max_staleness=message.max_staleness,
-            buffers=read_buffers(message.buffers, self._buffers),
+            buffers=read_buffers(bytes(views.of(message.buffers)), self._buffers),
             extras=extras,
         )
 
@@ -281,30 +286,30 @@ class RoundDecoder:
         device_bytes = MASK_KEY_BYTES if self._mask_scope == "device" else 0
         require_size("Round.mask_keys", len(message.mask_keys), participants * device_bytes)
 
-    def _decode_model(self, message: pb.Round) -> _Model:
+    def _decode_model(self, message: pb.Round, views: Views) -> _Model:
         field = message.WhichOneof("model") or "model_float64"
         if field == "model_change":
-            return self._changed_model(message.model_change)
+            return self._changed_model(message.model_change, views)
         if field == "model_updates":
             if self._copy is None:
                 raise _invalid(field, "requires Ready.model_id, which this device did not send")
-            return self._copy.updated(message.model_updates)
-        data = getattr(message, field)
+            return self._copy.updated(message.model_updates, views)
+        data = views.of(getattr(message, field))
         dtype = _TYPES[field.removeprefix("model_")]
         require_size("Round.model", len(data), dtype.itemsize * self._dimension)
-        return np.frombuffer(data, dtype)
+        return np.require(np.frombuffer(data, dtype), requirements=["ALIGNED"])
 
-    def _changed_model(self, change: pb.ModelChange) -> _Model:
+    def _changed_model(self, change: pb.ModelChange, views: Views) -> _Model:
         previous = self._previous
         if previous is None or previous.plan_id != change.base_plan_id:
             raise _invalid("model_change", f"is based on the unknown plan {change.base_plan_id}")
         kind = change.WhichOneof("values") or "float64"
-        data = getattr(change, kind)
+        data = views.of(getattr(change, kind))
         dtype = _TYPES[kind]
         count, extra_bytes = divmod(len(data), dtype.itemsize)
         if extra_bytes or count > self._dimension:
             raise _invalid("model_change", f"must have at most {self._dimension} {kind} values")
-        changed = decode_indices(change.indices, count, self._dimension)
+        changed = decode_indices(bytes(views.of(change.indices)), count, self._dimension)
         return patched(previous.model, changed, np.frombuffer(data, dtype))
 
     def _decode_permutation(self, data: bytes) -> NDArray[np.intp]:
@@ -372,7 +377,7 @@ class ModelCopy:
         self.id = message.model_id
 
     @np.errstate(over="ignore", invalid="ignore")
-    def updated(self, message: pb.ModelUpdates) -> _Model:
+    def updated(self, message: pb.ModelUpdates, views: Views = NO_VIEWS) -> _Model:
         """Return the model after the updates in `message`. Call `keep` to store it.
 
         Raises:
@@ -389,7 +394,7 @@ class ModelCopy:
             raise MessageError(reason, key="updates", code="wrong-size")
 
         for update in message.updates:
-            model = add_change(model, self._read(update))
+            model = add_change(model, self._read(update, views))
         if message.HasField("crc32"):
             self._verify(model, message.crc32)
         return model
@@ -403,8 +408,8 @@ class ModelCopy:
             reason = f"the model's checksum is {actual:08x}, but the server's is {expected:08x}"
             raise ModelMismatchError(reason, key="crc32", code="mismatch")
 
-    def _read(self, update: pb.ModelUpdate) -> Payload:
-        index_bytes = update.indices
+    def _read(self, update: pb.ModelUpdate, views: Views) -> Payload:
+        index_bytes = bytes(views.of(update.indices))
         mask_key = update.mask_key
         dimension = self._dimension
         if not 1 <= update.count <= dimension:
@@ -420,7 +425,7 @@ class ModelCopy:
         elif index_bytes:
             indices = decode_indices(index_bytes, update.count, dimension)
 
-        change = self._quantizer.read(update.values, b"", update.count, None)
+        change = self._quantizer.read(views.of(update.values), b"", update.count, None)
         change.indices = indices
         change.check(dimension)
         if not np.isfinite(change.values).all():

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from comlad.compression import Buffer, Payload
+from comlad.compression import NO_ATTACHMENTS, SAMPLES_BYTES, Attachments, Buffer, Payload
 from comlad.errors import MessageError, Status, describe_exception
 from comlad.method import Method
 from comlad.rounds import Assignment, Replies
@@ -26,12 +26,12 @@ from comlad.wire._pieces import (
     MAX_MESSAGE_BYTES,
     as_field,
     field_head,
-    split_field,
     split_message,
     starts_with_event,
     total_size,
     varint,
 )
+from comlad.wire._views import MIN_VIEWED_BYTES, NO_VIEWS, Views, parse_with_views
 
 logger = logging.getLogger(__name__)
 
@@ -40,10 +40,10 @@ _Stream = tuple[int, ...]
 # Payloads by device id, with None for a device that does not reply.
 _Payloads = Sequence[Payload | None]
 
-# From this many bytes per device, locating the values is faster than copying them.
-_MIN_VIEWED_BYTES = 2**17
 # An upper bound on the tags, lengths, round, plan and slot around a payload.
 _FRAMING_BYTES = 64
+_REPLY_FIELDS = 3  # a Reply, its round and its plan
+_PART_FIELDS = 1 + len(pb.DevicePart.DESCRIPTOR.fields)  # a DevicePart and its fields
 # The size of a Reply with only a round and a plan.
 _EMPTY_REPLY_BYTES = 13
 # The gRPC limit is never below this size. A message that is only slightly too large then reaches
@@ -57,8 +57,28 @@ class _ReplyPart(NamedTuple):
     slot: int
     values: Buffer
     indices: bytes
-    steps: int
-    buffers: bytes
+    attached: Attachments
+
+    @property
+    def size(self) -> MessagePart:
+        return part_size(self.slot, _Sizes.of(self.values, self.indices, self.attached))
+
+
+class _Sizes(NamedTuple):
+    """The numbers that determine the size of a DevicePart: its steps, and its fields' bytes."""
+
+    values: int
+    indices: int
+    steps: int = 0
+    buffers: int = 0
+    commitment: int = 0
+    samples: int = 0
+
+    @classmethod
+    def of(cls, values: Buffer, indices: bytes, attached: Attachments) -> "_Sizes":
+        steps, buffers, commitment, samples = attached
+        samples_bytes = SAMPLES_BYTES if samples else 0
+        return cls(len(values), len(indices), steps, len(buffers), len(commitment), samples_bytes)
 
 
 _Parsed = tuple[pb.Reply, list[_ReplyPart]]
@@ -83,8 +103,7 @@ class Inbox:
                 return []
             reply, parts = parsed
             known_parts = [part for part in parts if part.slot < len(stream)]
-            for slot, values, indices, steps, buffers in known_parts:
-                sizes.append(part_size(slot, len(values), len(indices), steps, len(buffers)))
+            sizes = [part.size for part in known_parts]
             self._check_plan(stream, reply)
         except Exception as error:
             return [self._reject(stream, slot=None, error=error)]
@@ -94,8 +113,7 @@ class Inbox:
 
         errors = self.replies.accept_all(
             [(stream[part.slot], part.values, part.indices) for part in known_parts],
-            steps=[part.steps for part in known_parts],
-            buffers=[part.buffers for part in known_parts],
+            [part.attached for part in known_parts],
         )
         rejections = [
             self._reject(stream, known_parts[position].slot, error)
@@ -121,20 +139,20 @@ class Inbox:
         together from chunks, in which case it must not be a chunk again.
         """
         bound = self._max_reply_bytes(stream)
-        if _MIN_VIEWED_BYTES <= len(data) <= bound:
+        if MIN_VIEWED_BYTES <= len(data) <= bound:
             if not is_reassembled:
-                chunk = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
+                chunk = view_chunk(data, pb.TrainRequest)
                 if chunk is not None:
                     return self._add_chunk(stream, chunk, bound)
 
-            # A view keeps its whole message in memory, so allow only one per stream and round.
-            is_first = not self.replies.cohort.any_replied(stream)
-            has_large_parts = len(data) >= _MIN_VIEWED_BYTES * len(stream)
-            if is_first and has_large_parts:
-                viewed = view_reply(data, len(stream))
-                if viewed is not None:
-                    reply, values = viewed
-                    return _with_parts(reply, values)
+            has_large_parts = len(data) >= MIN_VIEWED_BYTES * len(stream)
+            viewed = view_reply(data, len(stream)) if has_large_parts else None
+            if viewed is not None:
+                reply, parts = viewed
+                # A view keeps its whole message in memory, so allow only one per stream and round.
+                if self.replies.cohort.any_replied(stream):
+                    parts = [part._replace(values=bytes(part.values)) for part in parts]
+                return reply, parts
 
         request = parse_request(data, bound)
         if request.HasField("chunk") and not is_reassembled:
@@ -148,7 +166,7 @@ class Inbox:
             self._rejections[stream] += _max_rejections(stream)
             reason = f"the Reply has {part_count} parts, but must have at most {len(stream)}"
             raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
-        return _with_parts(request.reply, [part.values for part in request.reply.parts])
+        return _with_parts(request.reply)
 
     def _add_chunk(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
         """Add a chunk to the stream's reply, and parse the reply if it is now complete."""
@@ -222,7 +240,7 @@ class Inbox:
         senders: list[tuple[_Stream, int]] = []
         for alike in group_by_message_size(streams, size_keys):
             slot_sizes = [sizes[device] for device in alike[0]]
-            parts = [part_size(slot, *size) for slot, size in enumerate(slot_sizes) if size]
+            parts = [part_size(slot, size) for slot, size in enumerate(slot_sizes) if size]
             if any(part.payload_bytes > safe_bytes for part in parts):
                 self._receive_serialized(alike, payloads)  # the message may be too large
             else:
@@ -249,17 +267,15 @@ class Inbox:
     ) -> None:
         """Accept or reject the payload of each (stream, slot) in `senders`."""
         replies = []
-        steps = []
-        buffers = []
+        attachments = []
         for stream, slot in senders:
             device = stream[slot]
             payload = payloads[device]
             assert payload is not None
             replies.append((device, payload.value_bytes, payload.index_bytes))
-            steps.append(payload.steps)
-            buffers.append(payload.buffers)
+            attachments.append(payload.attachments)
 
-        errors = self.replies.accept_all(replies, steps, buffers)
+        errors = self.replies.accept_all(replies, attachments)
         for position, error in errors.items():
             stream, slot = senders[position]
             self._reject(stream, slot, error)
@@ -271,20 +287,21 @@ class Inbox:
         return split_message(pb.TrainRequest, plan.plan_id, pieces)
 
 
-def _with_parts(reply: pb.Reply, values: Sequence[Buffer]) -> _Parsed:
-    """Pair a Reply with its parts, given the bytes of each part's values."""
-    parts = [
-        _ReplyPart(part.slot, part_values, part.indices, part.steps, part.buffers)
-        for part, part_values in zip(reply.parts, values, strict=True)
-    ]
+def _with_parts(reply: pb.Reply, views: Views = NO_VIEWS) -> _Parsed:
+    """Pair a Reply with its parts. Only their values remain views."""
+    parts = []
+    for part in reply.parts:
+        buffers = bytes(views.of(part.buffers))
+        attached = Attachments(part.steps, buffers, part.commitment, part.samples)
+        indices = bytes(views.of(part.indices))
+        parts.append(_ReplyPart(part.slot, views.of(part.values), indices, attached))
     return reply, parts
 
 
-def _payload_sizes(payload: Payload | None) -> tuple[int, int, int, int] | None:
-    """The arguments of `part_size` that follow from a payload."""
+def _payload_sizes(payload: Payload | None) -> _Sizes | None:
     if payload is None:
         return None
-    return len(payload.value_bytes), len(payload.index_bytes), payload.steps, len(payload.buffers)
+    return _Sizes.of(payload.value_bytes, payload.index_bytes, payload.attachments)
 
 
 def _max_rejections(stream: _Stream) -> int:
@@ -327,18 +344,25 @@ def encode_reply(plan: Assignment, payloads: Iterable[tuple[int, Payload | None]
             part += [field_head(pb.DevicePart.VALUES_FIELD_NUMBER, len(values)), values]
         if indices:
             part += [field_head(pb.DevicePart.INDICES_FIELD_NUMBER, len(indices)), indices]
-        if payload.steps or payload.buffers:
-            rest = pb.DevicePart(steps=payload.steps, buffers=payload.buffers)
-            part.append(rest.SerializeToString())
+        if payload.attachments != NO_ATTACHMENTS:
+            part += _attachment_fields(payload.attachments)
         pieces += as_field(pb.Reply.PARTS_FIELD_NUMBER, part)
     return as_field(pb.TrainRequest.REPLY_FIELD_NUMBER, pieces)
+
+
+def _attachment_fields(attached: Attachments) -> list[Buffer]:
+    fields: list[Buffer] = [pb.DevicePart(steps=attached.steps).SerializeToString()]
+    if attached.buffers:
+        fields += as_field(pb.DevicePart.BUFFERS_FIELD_NUMBER, [attached.buffers])
+    claims = pb.DevicePart(commitment=attached.commitment, samples=attached.samples)
+    return [*fields, claims.SerializeToString()]
 
 
 def ends_reply(data: bytes) -> bool:
     """Return False if a serialized TrainRequest is a chunk that further chunks follow."""
     if starts_with_event(data, "chunk"):
         with suppress(DecodeError):
-            view = view_chunk(data, pb.TrainRequest.CHUNK_FIELD_NUMBER)
+            view = view_chunk(data, pb.TrainRequest)
             if view is not None:
                 return view.last
             return pb.TrainRequest.FromString(data).chunk.last
@@ -359,35 +383,32 @@ def _slot_field(slot: int) -> bytes:
     return pb.DevicePart(slot=slot).SerializeToString()
 
 
-def view_reply(data: Buffer, devices: int) -> tuple[pb.Reply, list[Buffer]] | None:
-    """Parse a Reply without its values, and return those as views; protobuf would copy them twice.
+def view_reply(data: Buffer, devices: int) -> _Parsed | None:
+    """Parse a Reply of any size, and return its values as views of `data`.
 
-    Returns None unless the message is a plain Reply with at most `devices` parts.
+    Returns None unless the message is a valid Reply with at most `devices` parts.
     """
-    values: list[Buffer] = []
-    try:
-        # Unpacking raises ValueError unless the field occurs exactly once.
-        _, [body] = split_field(memoryview(data), pb.TrainRequest.REPLY_FIELD_NUMBER, max_fields=1)
-        # Besides its parts, a Reply has a round and a plan id.
-        head, parts = split_field(body, pb.Reply.PARTS_FIELD_NUMBER, max_fields=devices + 2)
-        reply = pb.Reply.FromString(head)
-        for part in parts:
-            rest, [part_values] = split_field(part, pb.DevicePart.VALUES_FIELD_NUMBER, max_fields=5)
-            reply.parts.add().MergeFromString(rest)
-            values.append(part_values)
-    except (ValueError, DecodeError):
+    viewed = parse_with_views(pb.TrainRequest, data, _REPLY_FIELDS + _PART_FIELDS * devices)
+    if viewed is None:
         return None
-    return reply, values
+    request, views = viewed
+    if not request.HasField("reply") or len(request.reply.parts) > devices:
+        return None
+    return _with_parts(request.reply, views)
 
 
 @lru_cache(maxsize=2**10)  # most replies of a run have the same few sizes
-def part_size(slot: int, values: int, indices: int, steps: int, buffers: int) -> MessagePart:
-    """The size of a device's part of a reply, from the sizes of its fields in bytes."""
-    # Each field has a one-byte tag and a varint, which is either its value or its length.
+def part_size(slot: int, sizes: _Sizes) -> MessagePart:
+    """The size of a device's part of a reply."""
+    # Each of these fields has a one-byte tag and a varint, which is either its value or its length.
     # Protobuf omits the fields for which that number is 0.
-    varints = (slot, values, indices, steps, buffers)
+    varints = (slot, sizes.values, sizes.indices, sizes.steps, sizes.buffers)
     heads = sum(1 + len(varint(number)) for number in varints if number)
-    payload = values + indices + buffers
+    if sizes.commitment:
+        heads += len(field_head(pb.DevicePart.COMMITMENT_FIELD_NUMBER, sizes.commitment))
+    if sizes.samples:
+        heads += pb.DevicePart(samples=1).ByteSize() - SAMPLES_BYTES
+    payload = sizes.values + sizes.indices + sizes.buffers + sizes.commitment + sizes.samples
     return MessagePart(slot, payload, heads + payload)
 
 

@@ -10,6 +10,7 @@ from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
 from comlad.audit import Auditor
+from comlad.compression import Attachments
 from comlad.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad.errors import ErrorCode, MessageError
 from comlad.estimators import ESTIMATORS
@@ -182,8 +183,8 @@ def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:
     simulation.run_round()
     replies = simulation.session.open_round().replies
 
-    with raises("mismatch", "indices", MessageError):
-        replies.accept(0, np.ones(6).tobytes(), bytes(64))
+    with raises("mismatch", "commitment", MessageError):
+        replies.accept(0, np.ones(6).tobytes(), b"", Attachments(commitment=bytes(64)))
 
 
 class TestAnExcludedDevice:

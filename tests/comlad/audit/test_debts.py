@@ -8,6 +8,7 @@ from samples import small
 from withholding import withhold
 
 from comlad.audit import Auditor
+from comlad.compression import Attachments
 from comlad.experiment import PreparedRun
 from comlad.runs import RoundRecord, describe_audits
 from comlad.session import Simulation
@@ -109,8 +110,12 @@ def test_a_device_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch)
 def test_an_unknown_commitment_is_not_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     received = Auditor.received
 
-    def corrupt(auditor: Auditor, device: int, values: bytes, indices: bytes) -> bytes:
-        return received(auditor, device, values, bytes(64) if device == 0 else indices)
+    def corrupt(
+        auditor: Auditor, device: int, values: bytes, indices: bytes, attached: Attachments
+    ) -> None:
+        if device == 0:
+            attached = Attachments(commitment=bytes(64))
+        received(auditor, device, values, indices, attached)
 
     monkeypatch.setattr(Auditor, "received", corrupt)
 

@@ -21,7 +21,7 @@ from samples import (
     uncompressed,
 )
 
-from comlad.compression import COMPRESSORS, Buffer, Payload
+from comlad.compression import COMPRESSORS, Attachments, Buffer, Payload
 from comlad.coordinator import events
 from comlad.errors import MessageError, Status
 from comlad.experiment import PreparedRun
@@ -223,17 +223,18 @@ class TestBatches:
 
     def test_give_no_second_attempt_after_a_hook_has_rejected_a_reply(self) -> None:
         class Signed(RoundHook):
-            def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
-                if not indices.endswith(b"!"):
+            def received(
+                self, device: int, values: Buffer, indices: bytes, attached: Attachments
+            ) -> None:
+                if attached.commitment != b"!":
                     raise MessageError("the reply is not signed")
-                return indices[:-1]
 
         prepared = small()
-        signed = (GOOD.value_bytes, GOOD.index_bytes + b"!")
+        signed = Attachments(commitment=b"!")
         coordinator = first_replies(prepared).coordinator
         replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed()])
 
-        errors = replies.accept_all([part(0), (0, *signed), (1, *signed)])
+        errors = replies.accept_all([part(0), part(0), part(1)], [Attachments(), signed, signed])
 
         assert statuses(errors) == [(0, Status.INVALID_ARGUMENT), (1, Status.ALREADY_EXISTS)]
         assert first_values(replies) == {1: 1}

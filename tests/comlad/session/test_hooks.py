@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from samples import small
 
-from comlad.compression import Buffer
+from comlad.compression import Attachments, Buffer
 from comlad.coordinator import Cohort, Coordinator, events
 from comlad.errors import MessageError
 from comlad.experiment import PreparedRun
@@ -41,11 +41,10 @@ class Watchdog(RoundHook):
         self.round = plan.round
         return replace(plan, plan_id=7)
 
-    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
         self.calls.append("received")
         if (self.round, device) == (1, 0):
             raise MessageError("not today")
-        return indices
 
     def closing(self) -> bool:
         self.calls.append("closing")

@@ -1,6 +1,7 @@
 import tracemalloc
 from dataclasses import replace
 from itertools import product
+from typing import Any
 
 import numpy as np
 from reply_samples import chunked_reply_to, reply_to
@@ -8,7 +9,7 @@ from samples import GOOD, dense_payload, draws, first_plan, fresh_rng, open_inbo
 
 from comlad.compression import Identity, Payload
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._uplink import part_size, view_reply
+from comlad.wire._uplink import _payload_sizes, part_size, view_reply
 
 
 def test_has_no_part_for_a_device_that_sends_nothing() -> None:
@@ -38,9 +39,15 @@ def test_writes_and_counts_random_replies_as_protobuf_does() -> None:
         expected = pb.Reply(round=round, plan_id=plan_id)
         for slot in (0, 1, 128):
             values, indices = map(rng.bytes, rng.choice([0, 1, 127, 128, 2**14], 2))
-            payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices)
-            part = expected.parts.add(slot=slot, values=values, indices=indices)
-            assert part_size(slot, len(values), len(indices), 0, 0).bytes == part.ByteSize()
+            attached: dict[str, Any] = {
+                "steps": int(rng.choice([0, 200])),
+                "buffers": rng.bytes(rng.choice([0, 200])),
+                "commitment": rng.bytes(rng.choice([0, 64])),
+                "samples": int(rng.choice([0, 1, 2**53])),
+            }
+            payloads[slot] = replace(GOOD, value_bytes=values, index_bytes=indices, **attached)
+            part = expected.parts.add(slot=slot, values=values, indices=indices, **attached)
+            assert part_size(slot, _payload_sizes(payloads[slot])).bytes == part.ByteSize()
 
         data = reply_to(replace(first, round=round, plan_id=plan_id), payloads)
 
@@ -78,8 +85,10 @@ def test_views_of_a_mutated_reply_have_what_protobuf_reads() -> None:
         mutated = bytearray(message)
         mutated[position] = byte
         if (found := view_reply(bytes(mutated), 2)) is not None:
-            for part, values in zip(found[0].parts, found[1], strict=True):
-                part.values = bytes(values)
+            for part, read in zip(found[0].parts, found[1], strict=True):
+                part.values = bytes(read.values)
+                part.indices = read.indices
+                part.buffers = read.attached.buffers
             assert found[0] == pb.TrainRequest.FromString(bytes(mutated)).reply
             viewed += 1
 

@@ -109,8 +109,8 @@ class Audits(Feature):
                 "hosts the server's CPU type and library builds"
             )
             raise ConfigError(message, key="audit.heterogeneous", code="conflict")
-        trailer_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
-        return replace(method, trailer_bytes=trailer_bytes)
+        claim_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
+        return replace(method, claim_bytes=claim_bytes)
 
     def hooks(
         self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates

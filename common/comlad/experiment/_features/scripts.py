@@ -5,12 +5,12 @@ from dataclasses import replace
 from typing import Any, cast
 
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.compression import Buffer, Identity
+from comlad.compression import SAMPLES_BYTES, Attachments, Buffer, Identity
 from comlad.coordinator import Coordinator, events
 from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment._loaded import Feature, Hooks, HookStates
-from comlad.method import SAMPLES_TRAILER_BYTES, Method
+from comlad.method import Method
 from comlad.problems import ExternalObjective
 from comlad.rounds import RoundHook, ServerState
 from comlad.runs import Participation
@@ -45,7 +45,7 @@ class TrainingScripts(Feature):
 
     def adapt(self, method: Method) -> Method:
         is_weighted = weights_by_samples(self.experiment.problem)
-        return replace(method, trailer_bytes=SAMPLES_TRAILER_BYTES) if is_weighted else method
+        return replace(method, claim_bytes=SAMPLES_BYTES) if is_weighted else method
 
     def hooks(
         self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
@@ -54,7 +54,7 @@ class TrainingScripts(Feature):
 
 
 class _SampleCounts(RoundHook):
-    """Reads the sample count at the end of each reply. A device's latest count sets its weight.
+    """Reads the sample count of each reply. A device's latest count sets its weight.
 
     Other devices report their count when they join, but a script knows its count only once it has
     trained.
@@ -70,15 +70,12 @@ class _SampleCounts(RoundHook):
     def replay(self, recorded: Participation) -> None:
         self._replayed = recorded.samples
 
-    def received(self, device: int, values: Buffer, indices: bytes) -> bytes:
-        trailer = indices[-SAMPLES_TRAILER_BYTES:]
-        count = int.from_bytes(trailer, "little")
-        if len(trailer) < SAMPLES_TRAILER_BYTES or not is_sample_count(count):
-            reason = f"the reply must end with its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
-            raise MessageError(reason, key="indices")
-        count = self._replayed.get(device, count)
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        if not is_sample_count(attached.samples):
+            reason = f"the reply must state its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
+            raise MessageError(reason, key="samples")
+        count = self._replayed.get(device, attached.samples)
         self._coordinator.handle(events.Claimed({device: count}))
-        return indices[:-SAMPLES_TRAILER_BYTES]
 
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         self._recorded = self._coordinator.roster.samples
