@@ -1,0 +1,112 @@
+"""The training script of `bench.large_models`. It only adds noise, and measures its run.
+
+It uses nothing but `comlad.join`, so that it also runs with an older checkout.
+"""
+
+import json
+import os
+import re
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+
+import comlad
+
+TENSOR_VALUES = 10**6
+INITIAL_VALUE = 2**-6
+
+
+def main() -> None:
+    settings = json.loads(sys.argv[1])
+    device = int(os.environ["COMLAD_DEVICE"])
+    rng = np.random.default_rng(device)
+    size = settings["tensor_values"]
+    noise = _tensor(1e-3 * rng.standard_normal(2 * size, np.float32), settings["dtype"])
+    model = {
+        tensor_name(index): _tensor(np.full(size, INITIAL_VALUE, np.float32), settings["dtype"])
+        for index in range(settings["tensors"])
+    }
+    options: dict[str, Any] = {"evaluate": lambda _: {"loss": 0.0}} if settings["evaluate"] else {}
+
+    join = comlad.join  # imports its modules, which are not counted
+    own_bytes = _status_bytes(os.getpid(), "VmRSS")
+    with join(model, **options) as run:
+        device_process = psutil.Process().children()[0]
+        pids = {"script": os.getpid(), "device": device_process.pid, "server": settings["server"]}
+        meter = _Meter(pids if device == 0 else {})
+        for round in run:
+            meter.begin_round(round.number, run.rounds)
+            started = time.process_time()
+            for tensor in model.values():
+                offset = int(rng.integers(size))
+                tensor += noise[offset : offset + size]  # noqa: PLW2901 (in place)
+            meter.training_seconds += time.process_time() - started
+            round.send(samples=100)
+        meter.end_phase("end")
+
+    if device == 0:
+        Path("site.json").write_text(json.dumps({"own_bytes": own_bytes, **vars(meter)}))
+
+
+class _Meter:
+    """Records the CPU time and the peak memory of some processes, by name."""
+
+    def __init__(self, pids: dict[str, int]) -> None:
+        self.pids = pids
+        self.training_seconds = 0.0
+        self.cpu_seconds: list[dict[str, float]] = []  # cumulative, at the start of each round
+        self.peak_bytes: dict[str, dict[str, int]] = {}  # by phase
+        self.shared_bytes = 0
+        self.state_bytes = 0
+
+    def begin_round(self, number: int, rounds: int) -> None:
+        if not self.pids:
+            return
+        seconds = {name: _cpu_seconds(pid) for name, pid in self.pids.items()}
+        seconds["script"] -= self.training_seconds
+        self.cpu_seconds.append(seconds)
+
+        self.shared_bytes = _status_bytes(os.getpid(), "RssShmem")
+        state_files = Path(os.environ["XDG_STATE_HOME"]).rglob("*.npy")
+        self.state_bytes = max(self.state_bytes, sum(file.stat().st_size for file in state_files))
+        if number == 0:
+            self.end_phase("start")
+        if number == rounds - 1:
+            self.end_phase("rounds")
+
+    def end_phase(self, phase: str) -> None:
+        self.peak_bytes[phase] = {}
+        for name, pid in self.pids.items():
+            self.peak_bytes[phase][name] = _status_bytes(pid, "VmHWM")
+            Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
+
+
+def tensor_name(index: int) -> str:
+    return f"w{index:05}"
+
+
+def _tensor(values: Any, dtype: str) -> Any:
+    if dtype == "numpy":
+        return values
+    import torch
+
+    return torch.from_numpy(values).to(getattr(torch, dtype))
+
+
+def _cpu_seconds(pid: int) -> float:
+    """Read a process's CPU clock, which is more precise than the ticks in /proc."""
+    clock = (~pid << 3) | 2  # as in clock_getcpuclockid(3)
+    return time.clock_gettime(clock)
+
+
+def _status_bytes(pid: int, key: str) -> int:
+    match = re.search(rf"{key}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return 1024 * int(match[1]) if match else 0
+
+
+if __name__ == "__main__":
+    main()
