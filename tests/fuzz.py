@@ -33,7 +33,15 @@ from comlad.method import Downlink
 from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, Inbox, ModelCopy, ReadyClaims, RoundDecoder, encode_ready
+from comlad.wire import (
+    Broadcast,
+    Inbox,
+    ModelCopy,
+    ReadyClaims,
+    RoundDecoder,
+    counted_size,
+    encode_ready,
+)
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 
@@ -134,7 +142,7 @@ class Server:
         inbox = self._inbox
         stream = rng.choice(STREAMS)
         before = set(inbox.replies.cohort.accepted)
-        self._received += sum(map(len, messages))
+        self._received += sum(map(counted_size, messages))
         rejections = [
             rejected for data in messages for rejected in rejections_of(inbox, stream, data)
         ]

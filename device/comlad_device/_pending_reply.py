@@ -130,7 +130,8 @@ class PendingReply:
         if computed.declined:
             await stream.write([computed.declined])
         try:
-            messages = reply_messages(assignment, computed.payloads, offset)
+            next_size = stream.chunk_sizer.next_size
+            messages = reply_messages(assignment, computed.payloads, offset, next_size)
             await stream.write(_with_progress_log(messages, computed.payloads, offset))
         except ValueError as error:  # the server has asked for an offset beyond the end
             raise MessageError(f"Welcome.resume: {error}", key="offset") from error

@@ -18,7 +18,7 @@ from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.rounds import Assignment, DeviceGroup
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DatasetDigest, decode_estimator_state, estimator_state_bound
+from comlad.wire import ChunkSizer, DatasetDigest, decode_estimator_state, estimator_state_bound
 from comlad_device._diagnosis import is_error_page
 
 logger = logging.getLogger(__name__)
@@ -46,6 +46,7 @@ class TrainStream:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
         self.token = b""  # from the `Welcome` message; authorizes downloads
+        self.chunk_sizer = ChunkSizer(time.monotonic)
         self._call: _Call = channel.stream_stream(f"/{_SERVICE.full_name}/Train")()
         # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
@@ -76,6 +77,7 @@ class TrainStream:
         try:
             for message in messages:
                 await self._call.write(message)
+                self.chunk_sizer.record(len(message))
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
             logger.debug("a message was not sent: %s", error)
 

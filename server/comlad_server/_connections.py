@@ -16,6 +16,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     WORKING,
     ReadyClaims,
+    counted_size,
     encode_checkpoints,
     encode_finished,
     ends_reply,
@@ -104,7 +105,7 @@ class Connections:
         if opened is not None and not is_empty:
             self._receive_reply(stream, opened, data)
         else:
-            self.traffic.current.add_message(Direction.UP, [stream.devices], len(data))
+            self.traffic.current.add_message(Direction.UP, [stream.devices], counted_size(data))
             if owed is None and not stream.rejections.expected_replies:
                 raise _protocol_error("no round is open", Status.FAILED_PRECONDITION)
         if opened is None:

@@ -1,7 +1,7 @@
 """The gRPC service for devices: forwards their messages, and turns errors into status codes."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
@@ -200,14 +200,13 @@ class TrainingService:
 
         async def write(chunk: bytes, _: int) -> None:
             await context.write(chunk)
-            stream.message_bytes += len(chunk)
+            stream.count_sent(len(chunk))
 
-        await self._downloads.send(
-            stream,
-            chunks=lambda: (cached or self._encode_subsets(subsets)).chunks(offset),
-            write=write,
-            dataset=range(offset, digest.size),
-        )
+        def chunks() -> Iterator[tuple[bytes, int]]:
+            dataset = cached or self._encode_subsets(subsets)
+            return dataset.chunks(offset, stream.chunk_sizer.next_size)
+
+        await self._downloads.send(stream, chunks, write, dataset=range(offset, digest.size))
 
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)

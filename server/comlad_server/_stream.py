@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
@@ -12,7 +13,7 @@ import grpc.aio
 from comlad.errors import MessageError
 from comlad.process.tcp import TcpCounter
 from comlad.runs import MessageCounter
-from comlad.wire import Broadcast
+from comlad.wire import Broadcast, ChunkSizer
 from comlad_server._limits import RejectionBudget
 
 # The number of small messages that may be queued for each device of a process, and again for the
@@ -42,6 +43,7 @@ class Stream:
 
     Attributes:
         message_bytes: The total size of all complete messages so far, in both directions.
+        chunk_sizer: Chooses the size of the chunks of rounds and downloads.
         token: Identifies the stream in the process's other gRPC calls, such as downloads.
         backoff_keys: The device ids and, with TLS, the certificate's identity. If the server cuts
             off the stream, it refuses new streams with any of them for a while.
@@ -70,6 +72,7 @@ class Stream:
         self.peer = peer
         self.process_key = process_key
         self.message_bytes = 0
+        self.chunk_sizer = ChunkSizer(time.monotonic)
         self.token = secrets.token_bytes(16)
         self.backoff_keys: tuple[Hashable, ...] = devices
         self.rejections = RejectionBudget(len(devices))
@@ -128,13 +131,20 @@ class Stream:
                 return self.message_counter
             return get_default_counter()
 
-        messages = broadcast.messages(self.devices, base_id, get_counter, offset)
+        messages = broadcast.messages(
+            self.devices, base_id, get_counter, offset, self.chunk_sizer.next_size
+        )
         self._round = _QueuedRound(broadcast.model_id, messages)
         self.rejections.round_sent()
         self._wake_writer()
 
     def drop_round(self) -> None:
         self._round = None
+
+    def count_sent(self, size: int) -> None:
+        """Count a message that gRPC has accepted, on this stream or in one of its downloads."""
+        self.message_bytes += size
+        self.chunk_sizer.record(size)
 
     def transferred(self) -> int:
         """Return the number of bytes that were sent and received so far.
@@ -188,7 +198,7 @@ class Stream:
         try:
             while (message := self._next_message()) is not None:
                 await self._write(message)
-                self.message_bytes += len(message)
+                self.count_sent(len(message))
         except grpc.aio.BaseError:  # the peer is gone
             self._queue.clear()
             self._checkpoints = None

@@ -87,7 +87,7 @@ def test_drops_a_half_sent_round_for_a_newer_one() -> None:
         assert [response.chunk.plan_id for response in rest] == [1] + [2] * MESSAGES
         assert rest[1].chunk.offset == 0
         # One more chunk was being written when the newer round came.
-        sent = sum(map(len, half)) + rest[0].ByteSize()
+        sent = sum(len(response.chunk.data) for response in [*responses(half), rest[0]])
         assert first.totals()["down"]["message"] == sent
 
     run(scene)

@@ -244,8 +244,8 @@ class ByteCount:
 def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[str, dict[str, Any]]:
     """The bytes that transport adds to messages, by direction and cause.
 
-    `rest` covers call headers, HTTP/2 acknowledgments, settings, pings, TLS, incomplete messages
-    and downlink retransmissions. The result is empty if TCP bytes were not counted.
+    `rest` covers call and chunk headers, HTTP/2 acknowledgments, settings, pings, TLS, incomplete
+    messages and downlink retransmissions. The result is empty if TCP bytes were not counted.
     """
     result: dict[str, dict[str, Any]] = {}
     for direction, layers in counts.items():

@@ -25,7 +25,8 @@ from comlad.wire._arrays import (
     with_last_accepted,
 )
 from comlad.wire._broadcast import Broadcast
-from comlad.wire._chunks import Uploads
+from comlad.wire._chunk_sizes import ChunkSizer
+from comlad.wire._chunks import Uploads, counted_size
 from comlad.wire._control import (
     DECLINED,
     MAX_JOIN_BYTES,
@@ -84,6 +85,7 @@ __all__ = [
     "VERSION_REQUIREMENT",
     "WORKING",
     "Broadcast",
+    "ChunkSizer",
     "DatasetDigest",
     "EncodedDataset",
     "Inbox",
@@ -95,6 +97,7 @@ __all__ = [
     "Welcome",
     "check_metrics",
     "count_state_message",
+    "counted_size",
     "decode_dataset",
     "decode_estimator_state",
     "decode_final_model",

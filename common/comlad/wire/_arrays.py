@@ -19,12 +19,12 @@ from comlad.rounds import LastAccepted, StateRequest
 from comlad.runs import ByteCount, Direction, MessagePart
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
 from comlad.wire._control import parse_event
-from comlad.wire._pieces import as_field, total_size, windows
+from comlad.wire._pieces import NextSize, as_field, field_head, total_size, windows
 from comlad.wire._views import parse_large
 
-# Chunks are small, because a disconnect loses the chunk in transit. One takes 1 s at 0.5 Mbit/s.
-ARRAYS_CHUNK_BYTES = 2**16
+_MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse
 # The chunk size of the states that devices upload for audits. It is below the smallest message
 # limit that a server can have.
 STATE_CHUNK_BYTES = 2**15
@@ -67,10 +67,17 @@ class EncodedDataset:
             sha256.update(piece)
         return DatasetDigest(total_size(self.pieces), sha256.digest())
 
-    def chunks(self, offset: int = 0) -> Iterator[tuple[bytes, int]]:
+    def chunks(
+        self, offset: int = 0, next_size: NextSize = small_chunks
+    ) -> Iterator[tuple[bytes, int]]:
         """Yield each serialized FetchDatasetResponse from `offset` on, and its payload size."""
-        for chunk in windows(self.pieces, ARRAYS_CHUNK_BYTES, offset):
-            yield pb.FetchDatasetResponse(chunk=chunk).SerializeToString(), len(chunk)
+
+        def allowed_size() -> int:
+            return min(next_size(), _MAX_DOWNLOAD_CHUNK_BYTES)
+
+        for chunk in windows(self.pieces, allowed_size, offset):
+            head = field_head(pb.FetchDatasetResponse.CHUNK_FIELD_NUMBER, len(chunk))
+            yield head + chunk, len(chunk)
 
 
 def encode_dataset(arrays: Arrays) -> EncodedDataset:
@@ -168,8 +175,8 @@ def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
     # The first bytes are attributed to the framing (names, types and shapes), so that an
     # interrupted transfer never counts more payload than was sent.
     framing = len(data) - sum(vector.nbytes for vector in state.values())
-    for start in range(0, len(data), ARRAYS_CHUNK_BYTES):
-        chunk = data[start : start + ARRAYS_CHUNK_BYTES]
+    for start in range(0, len(data), SMALL_CHUNK_BYTES):
+        chunk = data[start : start + SMALL_CHUNK_BYTES]
         framing_left = max(framing - start, 0)
         payload = max(len(chunk) - framing_left, 0)
         yield pb.FetchEstimatorStateResponse(chunk=chunk).SerializeToString(), payload
@@ -215,7 +222,7 @@ def state_chunks(
 
     remaining = size - start
     # An empty state is sent as one empty chunk.
-    blocks = windows(pieces, STATE_CHUNK_BYTES, start) if size else [b""]
+    blocks = windows(pieces, lambda: STATE_CHUNK_BYTES, start) if size else [b""]
     for data in blocks:
         remaining -= len(data)
         chunk = pb.StateChunk(

@@ -7,6 +7,7 @@ the encoded chunks that contain none of their own fields, so the memory per stre
 with the model.
 """
 
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cache
@@ -20,7 +21,15 @@ from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, group_by_message_size
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._pieces import as_field, chunk_bounds, encode_chunk, total_size, varint_sizes
+from comlad.wire._chunk_sizes import largest_chunk, small_chunks
+from comlad.wire._pieces import (
+    NextSize,
+    as_field,
+    chunk_bounds,
+    encode_chunk,
+    total_size,
+    varint_sizes,
+)
 
 _Stream = tuple[int, ...]
 
@@ -42,6 +51,7 @@ class _Encoded(NamedTuple):
     payload: int  # the number of payload bytes in it that are meant for all devices
     parts: Sequence[MessagePart] = ()  # the size of each device's own section
     key: Hashable = None  # equal for identical chunks; None if the bytes are specific to a stream
+    counted_size: int = 0  # the message bytes of a chunk, which exclude its header
 
 
 class Broadcast:
@@ -87,6 +97,7 @@ class Broadcast:
         last_sent: int | None,
         byte_count: Callable[[], MessageCounter],
         offset: int = 0,
+        next_size: NextSize = small_chunks,
     ) -> Iterator[tuple[bytes, bool]]:
         """Yield each serialized message for a stream, with a flag that marks the last one.
 
@@ -97,12 +108,14 @@ class Broadcast:
                 chunk, because the next round may open before all chunks are sent.
             offset: The byte from which an interrupted Round continues. It must be below `size`, and
                 `stream` and `last_sent` must be the same as in the interrupted transfer.
+            next_size: Returns the chunk size that suits the stream's link at the moment.
         """
         shared = self._shared_for(last_sent)
-        for encoded in self._encode(shared, stream, offset):
+        largest = largest_chunk(receivers=len(self._plan.tasks))
+        for encoded in self._encode(shared, stream, offset, lambda: min(next_size(), largest)):
             message = self._joined(encoded)
             byte_count().add_message(
-                Direction.DOWN, [stream], len(message), encoded.payload, encoded.parts
+                Direction.DOWN, [stream], encoded.counted_size, encoded.payload, encoded.parts
             )
             is_last = bool(encoded.parts)  # only the last chunk has parts
             yield message, is_last
@@ -136,7 +149,9 @@ class Broadcast:
         fields = [*shared.pieces, _encode_stream_fields(self._plan, stream)]
         return as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
 
-    def _encode(self, shared: _Encoded, stream: _Stream, offset: int = 0) -> Iterator[_Encoded]:
+    def _encode(
+        self, shared: _Encoded, stream: _Stream, offset: int, next_size: NextSize
+    ) -> Iterator[_Encoded]:
         """Yield the message for a stream, or its chunks; only the last chunk has `parts`."""
         plan = self._plan
         whole = self._whole(shared, stream)
@@ -154,7 +169,7 @@ class Broadcast:
         payload_end = size - self._device_payload * len(parts)
         payload_start = payload_end - shared.payload
 
-        for start, end in chunk_bounds(size, offset, receivers=len(plan.tasks)):
+        for start, end in chunk_bounds(size, offset, next_size):
             is_last = end == size
             pieces = encode_chunk(pb.TrainResponse, self.plan_id, whole, start=start, end=end)
             overlap = min(end, payload_end) - max(start, payload_start)
@@ -166,7 +181,13 @@ class Broadcast:
                 # depend only on the head's own length, which shifts their bytes.
                 size_in_chunk = size if start < head_size else 0
                 key = (id(shared), size_in_chunk, head_size, start, end)
-            yield _Encoded(pieces, payload=max(overlap, 0), parts=parts if is_last else (), key=key)
+            yield _Encoded(
+                pieces,
+                payload=max(overlap, 0),
+                parts=parts if is_last else (),
+                key=key,
+                counted_size=end - start,
+            )
 
     def count_simulated(
         self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
@@ -181,9 +202,10 @@ class Broadcast:
         for model_id, group in by_model.items():
             # Streams whose messages have equal sizes need to be encoded only once.
             for alike in group_by_message_size(group, self._device_sizes):
-                for encoded in self._encode(self._shared_for(model_id), alike[0]):
-                    size = total_size(encoded.pieces)
-                    counter.add_message(Direction.DOWN, alike, size, encoded.payload, encoded.parts)
+                shared = self._shared_for(model_id)
+                [whole] = self._encode(shared, alike[0], offset=0, next_size=lambda: sys.maxsize)
+                size = whole.counted_size
+                counter.add_message(Direction.DOWN, alike, size, whole.payload, whole.parts)
 
 
 def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:

@@ -10,8 +10,9 @@ from comlad.errors import MessageError, Status
 from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MIN_CHUNK_BYTES, Event, field_number, read_varint, too_large
-from comlad.wire._views import MIN_VIEWED_BYTES, parse_with_views
+from comlad.wire._views import parse_with_views
 
+_MAX_HEADER_BYTES = 32  # the bytes around the data of a Chunk
 _CHUNK_FIELDS = 5  # a Chunk and its four fields
 _ALIGNMENT = 8  # the size of the widest number in a message
 
@@ -36,19 +37,30 @@ def view_chunk(message: Buffer, event: Event) -> ChunkView | None:
     The result is None if the message is small or has any other form; the caller then uses
     protobuf's parser.
     """
-    if len(message) < MIN_VIEWED_BYTES or field_number(message[0]) != event.CHUNK_FIELD_NUMBER:
+    chunk = _read_chunk(message, event) if len(message) >= MIN_CHUNK_BYTES else None
+    # A large rest consists of unknown fields. The view would hide their size from the flood limit.
+    if chunk is None or 2 * len(chunk.data) < len(message):
         return None
-    viewed = parse_with_views(event, message, _CHUNK_FIELDS)
+    return chunk
+
+
+def counted_size(request: Buffer) -> int:
+    """The message bytes of a serialized TrainRequest: its size, without the header of a Chunk."""
+    chunk = _read_chunk(request, pb.TrainRequest)
+    if chunk is None:
+        return len(request)
+    return max(len(chunk.data), len(request) - _MAX_HEADER_BYTES)
+
+
+def _read_chunk(message: Buffer, event: Event) -> ChunkView | None:
+    if not message or field_number(message[0]) != event.CHUNK_FIELD_NUMBER:
+        return None
+    viewed: Any = parse_with_views(event, message, _CHUNK_FIELDS)
     if viewed is None:
         return None
-
-    parsed: Any = viewed[0]
+    parsed, views = viewed
     chunk = parsed.chunk
-    data = viewed[1].of(chunk.data)
-    # A large rest consists of unknown fields. The view would hide their size from the flood limit.
-    if 2 * len(data) < len(message):
-        return None
-    return ChunkView(plan_id=chunk.plan_id, offset=chunk.offset, data=data, last=chunk.last)
+    return ChunkView(chunk.plan_id, chunk.offset, data=views.of(chunk.data), last=chunk.last)
 
 
 class Assembly:

@@ -4,9 +4,8 @@ Protobuf would copy the model and other large vectors twice. Their fields are th
 hand around a view of the array, which is copied only once, when the message is sent.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import pairwise
 from typing import TypeVar
 
 import numpy as np
@@ -16,21 +15,16 @@ from numpy.typing import ArrayLike, NDArray
 from comlad.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._chunk_sizes import small_chunks
 
 # gRPC's default limit for a received message.
 MAX_MESSAGE_BYTES = 2**22
-# The range of chunk sizes. Larger chunks are faster, but they have three costs: every stream
-# buffers one or two chunks, a disconnect loses the current chunk, and progress is visible only
-# between chunks.
-SMALL_CHUNK_BYTES = 2**16
-LARGE_CHUNK_BYTES = 2**20
 # The protocol's minimum for all chunks but the last. It limits the work that a peer can cause.
 MIN_CHUNK_BYTES = 2**14
-# The chunk size grows with the message size, so that a large message has about this many chunks.
-_CHUNKS_PER_MESSAGE = 64
 # Below this mean size, joining the pieces is faster than searching them for every chunk.
 _SHORT_PIECE_BYTES = 2**10
 
+NextSize = Callable[[], int]  # returns the size of the next chunk
 M = TypeVar("M", bound=Message)
 Event = type[pb.TrainRequest] | type[pb.TrainResponse]
 
@@ -49,41 +43,35 @@ _VARINT_STARTS = np.array([0, 2**7, 2**14, 2**21, 2**28])  # the smallest varint
 
 
 def split_message(
-    event: Event, plan_id: int, pieces: list[Buffer], offset: int = 0
+    event: Event,
+    plan_id: int,
+    pieces: list[Buffer],
+    offset: int = 0,
+    next_size: NextSize = small_chunks,
 ) -> Iterator[list[Buffer]]:
     """Yield the pieces of a small message, or of each chunk of a large one from `offset` on."""
     size = total_size(pieces)
     if size < _SHORT_PIECE_BYTES * len(pieces):
         pieces = [b"".join(pieces)]
-    for start, end in chunk_bounds(size, offset):
+    for start, end in chunk_bounds(size, offset, next_size):
         yield encode_chunk(event, plan_id, pieces, start=start, end=end)
 
 
-def chunk_bounds(size: int, offset: int = 0, receivers: int = 1) -> Iterator[tuple[int, int]]:
+def chunk_bounds(size: int, offset: int, next_size: NextSize) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each chunk of a message of `size` bytes, from `offset` on.
 
-    Whatever the offset, all chunks but the last end at multiples of `chunk_size`, so that streams
-    can share encoded chunks. `receivers` is passed to `chunk_size`.
+    Whatever the offset, all chunks but the last end at a multiple of the current chunk size, so
+    that streams can share encoded chunks.
     """
     if not 0 <= offset < size:
         raise ValueError(f"offset {offset} is not within a message of {size} bytes")
-    step = chunk_size(size, receivers)
-    earliest_end = offset + MIN_CHUNK_BYTES
-    first_end = (earliest_end + step - 1) // step * step  # rounded up to a multiple of `step`
-    return pairwise([offset, *range(first_end, size, step), size])
-
-
-def chunk_size(size: int, receivers: int = 1) -> int:
-    """Return the chunk size for a message of `size` bytes that goes to this many `receivers`.
-
-    The result is a power of two from 64 KiB to 1 MiB. It exceeds 64 KiB only for messages of 8 MiB
-    or more, and it shrinks with many receivers, because each of them buffers a chunk.
-    """
-    target_size = min(
-        size // _CHUNKS_PER_MESSAGE, MAX_MESSAGE_BYTES // receivers, LARGE_CHUNK_BYTES
-    )
-    exponent = max(target_size, SMALL_CHUNK_BYTES).bit_length() - 1  # log2, rounded down
-    return 1 << exponent
+    start = offset
+    while start < size:
+        step = next_size()
+        earliest_end = start + MIN_CHUNK_BYTES
+        end = (earliest_end + step - 1) // step * step  # rounded up to a multiple of `step`
+        yield start, min(end, size)
+        start = end
 
 
 def encode_chunk(
@@ -101,10 +89,14 @@ def encode_chunk(
     return as_field(event.CHUNK_FIELD_NUMBER, [head, *data])
 
 
-def windows(pieces: Sequence[Buffer], size: int, offset: int = 0) -> Iterator[bytes]:
-    """Yield the concatenated pieces from `offset` on, in blocks of `size` bytes."""
-    for start in range(offset, total_size(pieces), size):
-        yield b"".join(_slice_pieces(pieces, start, start + size))
+def windows(pieces: Sequence[Buffer], next_size: NextSize, offset: int = 0) -> Iterator[bytes]:
+    """Yield the concatenated pieces from `offset` on, in parts of the requested sizes."""
+    size = total_size(pieces)
+    start = offset
+    while start < size:
+        end = start + next_size()
+        yield b"".join(_slice_pieces(pieces, start, end))
+        start = end
 
 
 def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:

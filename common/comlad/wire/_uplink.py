@@ -20,10 +20,19 @@ from comlad.method import Method
 from comlad.rounds import Assignment, Replies
 from comlad.runs import ByteCount, Direction, MessagePart, group_by_message_size
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import Chunk, StrayError, Uploads, stray_reply_error, view_chunk
+from comlad.wire._chunk_sizes import small_chunks
+from comlad.wire._chunks import (
+    Chunk,
+    StrayError,
+    Uploads,
+    counted_size,
+    stray_reply_error,
+    view_chunk,
+)
 from comlad.wire._control import encode_rejection, parse_request, report_bound
 from comlad.wire._pieces import (
     MAX_MESSAGE_BYTES,
+    NextSize,
     as_field,
     field_head,
     split_message,
@@ -108,7 +117,7 @@ class Inbox:
         except Exception as error:
             return [self._reject(stream, slot=None, error=error)]
         finally:
-            self._byte_count.add_message(Direction.UP, [stream], len(data), parts=sizes)
+            self._byte_count.add_message(Direction.UP, [stream], counted_size(data), parts=sizes)
         del reply, parsed  # free the parsed copy of a large update
 
         errors = self.replies.accept_all(
@@ -139,7 +148,7 @@ class Inbox:
         together from chunks, in which case it must not be a chunk again.
         """
         bound = self._max_reply_bytes(stream)
-        if MIN_VIEWED_BYTES <= len(data) <= bound:
+        if len(data) <= bound:
             if not is_reassembled:
                 chunk = view_chunk(data, pb.TrainRequest)
                 if chunk is not None:
@@ -250,17 +259,16 @@ class Inbox:
 
     def _receive_serialized(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
         for stream in streams:
-            for pieces in self._messages(stream, payloads):
+            plan_id = self.replies.plan_of(*stream).plan_id
+            for pieces in split_message(pb.TrainRequest, plan_id, self._encode(stream, payloads)):
                 self.receive(stream, b"".join(pieces))
 
     def _count_simulated(
         self, alike: Sequence[_Stream], payloads: _Payloads, parts: Sequence[MessagePart]
     ) -> None:
         """Count the replies of streams whose messages have equal sizes."""
-        sizes = [total_size(pieces) for pieces in self._messages(alike[0], payloads)]
-        for size in sizes[:-1]:
-            self._byte_count.add_message(Direction.UP, alike, size)
-        self._byte_count.add_message(Direction.UP, alike, sizes[-1], parts=parts)
+        size = total_size(self._encode(alike[0], payloads))
+        self._byte_count.add_message(Direction.UP, alike, size, parts=parts)
 
     def _accept_simulated(
         self, senders: Sequence[tuple[_Stream, int]], payloads: _Payloads
@@ -280,11 +288,10 @@ class Inbox:
             stream, slot = senders[position]
             self._reject(stream, slot, error)
 
-    def _messages(self, stream: _Stream, payloads: _Payloads) -> Iterator[list[Buffer]]:
-        """The pieces of each message that a simulated process would send."""
+    def _encode(self, stream: _Stream, payloads: _Payloads) -> list[Buffer]:
+        """The pieces of the reply that a simulated process would send."""
         plan = self.replies.plan_of(*stream)
-        pieces = encode_reply(plan, enumerate([payloads[device] for device in stream]))
-        return split_message(pb.TrainRequest, plan.plan_id, pieces)
+        return encode_reply(plan, enumerate([payloads[device] for device in stream]))
 
 
 def _with_parts(reply: pb.Reply, views: Views = NO_VIEWS) -> _Parsed:
@@ -310,16 +317,19 @@ def _max_rejections(stream: _Stream) -> int:
 
 
 def reply_messages(
-    assignment: Assignment, payloads: Iterable[Payload | None], offset: int = 0
+    assignment: Assignment,
+    payloads: Iterable[Payload | None],
+    offset: int = 0,
+    next_size: NextSize = small_chunks,
 ) -> Iterator[bytes]:
-    """Yield a reply as one message, or as chunks if it exceeds 64 KiB.
+    """Yield a reply as one message, or as chunks if it exceeds `next_size()`.
 
     `payloads` has one entry per participating device, which is None if that device does not reply.
     To resume an interrupted reply, pass the number of bytes that the server has as `offset`.
     """
     slots = count() if assignment.slots is None else assignment.slots
     pieces = encode_reply(assignment, zip(slots, payloads, strict=False))
-    messages = split_message(pb.TrainRequest, assignment.plan_id, pieces, offset)
+    messages = split_message(pb.TrainRequest, assignment.plan_id, pieces, offset, next_size)
     return (b"".join(message) for message in messages)
 
 

@@ -21,7 +21,8 @@ from comlad.wire import (
     encode_estimator_state,
     estimator_state_bound,
 )
-from comlad.wire._arrays import _DTYPE_BY_CODE, ARRAYS_CHUNK_BYTES
+from comlad.wire._arrays import _DTYPE_BY_CODE
+from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES
 
 arrays = hnp.arrays(
     st.sampled_from([np.float64, np.float32, np.int64, np.uint8]),
@@ -83,7 +84,7 @@ def test_encodes_a_dataset_independently_of_the_order_of_arrays() -> None:
     assert serialized({"a": one, "b": two}) == serialized({"b": two, "a": one})
 
 
-@pytest.mark.parametrize("numbers", [0, 10, ARRAYS_CHUNK_BYTES // 8, ARRAYS_CHUNK_BYTES // 4 + 1])
+@pytest.mark.parametrize("numbers", [0, 10, SMALL_CHUNK_BYTES // 8, SMALL_CHUNK_BYTES // 4 + 1])
 def test_splits_a_dataset_into_chunks(numbers: int) -> None:
     arrays = {"a": np.arange(numbers, dtype=np.float64)}
 
@@ -92,11 +93,11 @@ def test_splits_a_dataset_into_chunks(numbers: int) -> None:
 
     assert b"".join(chunks) == serialized(arrays)
     assert list(payloads) == [len(chunk) for chunk in chunks]
-    assert all(len(chunk) <= ARRAYS_CHUNK_BYTES for chunk in chunks)
+    assert all(len(chunk) <= SMALL_CHUNK_BYTES for chunk in chunks)
 
 
 def test_makes_chunks_that_grpc_accepts_by_default() -> None:
-    encoded = encode_dataset({"a": np.zeros(ARRAYS_CHUNK_BYTES)})
+    encoded = encode_dataset({"a": np.zeros(SMALL_CHUNK_BYTES)})
 
     assert max(len(message) for message, _ in encoded.chunks()) < 4 * 2**20
 
@@ -112,7 +113,7 @@ def test_supports_every_element_type() -> None:
 
 
 class TestEstimatorState:
-    CHUNK: ClassVar[int] = ARRAYS_CHUNK_BYTES // 8  # numbers
+    CHUNK: ClassVar[int] = SMALL_CHUNK_BYTES // 8  # numbers
     STATE: ClassVar[dict[str, Any]] = {
         "estimate": np.array([0.1, -0.0, 1e-300]),
         "shift": np.ones(3),

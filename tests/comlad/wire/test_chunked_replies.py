@@ -15,9 +15,10 @@ from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Inbox, reply_bound
-from comlad.wire._pieces import LARGE_CHUNK_BYTES, MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
+from comlad.wire._pieces import MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
 
 # A reply of one device is slightly too large for one message.
+LARGE_CHUNK_BYTES = 2**20
 Q = MAX_MESSAGE_BYTES // 8 + 1
 DEVICES = 5
 
@@ -106,12 +107,12 @@ class TestAReplyInChunks:
 
         feed(inbox, stream, messages)
 
-        assert counted.totals()["up"]["message"] == sum(map(len, messages))
+        assert counted.totals()["up"]["message"] == request.ByteSize()
         assert counted.totals()["up"]["payload"] == len(stream) * 8 * Q
         own = counted.by_device()["up"]["message"]
         for device, part in zip(stream, request.reply.parts, strict=True):
             alone = len(stream) == 1
-            assert own[device] == (sum(map(len, messages)) if alone else part.ByteSize())
+            assert own[device] == (request.ByteSize() if alone else part.ByteSize())
 
     def test_may_start_again_after_its_stream_ended(self, opened: Opened) -> None:
         inbox, plan, _ = opened
@@ -131,7 +132,7 @@ class TestAReplyInChunks:
 
         assert f"plan {plan.plan_id ^ 1}" in reason
         assert inbox.replies.stray == [(2, reason)]
-        assert counted.totals()["up"]["message"] == sum(map(len, late))
+        assert counted.totals()["up"]["message"] == len(reply_to(with_another_id(plan), [vector()]))
         assert not inbox.is_flooding((2,))
         assert feed(inbox, (2,), chunks(plan)) == []
         assert list(inbox.replies.cohort.accepted) == [2]

@@ -1,6 +1,7 @@
 """Messages split into chunks and joined again, and invalid chunks."""
 
 import tracemalloc
+from itertools import cycle
 from typing import Any
 
 import psutil
@@ -11,8 +12,9 @@ from samples import fresh_rng
 from comlad.compression import Buffer
 from comlad.errors import ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._chunks import Assembly
-from comlad.wire._pieces import LARGE_CHUNK_BYTES, MIN_CHUNK_BYTES, chunk_size, split_message
+from comlad.wire._chunk_sizes import LARGE_CHUNK_BYTES
+from comlad.wire._chunks import Assembly, counted_size
+from comlad.wire._pieces import MIN_CHUNK_BYTES, split_message
 
 PLAN = 2**31 + 5
 
@@ -64,19 +66,16 @@ def test_does_not_split_a_message_of_64_kib() -> None:
     assert list(split_message(pb.TrainRequest, PLAN, pieces)) == [pieces]
 
 
-@pytest.mark.parametrize(
-    ("size", "receivers", "expected"),
-    [
-        (10, 1, 2**16),
-        (2**23 - 1, 1, 2**16),
-        (2**23, 1, 2**17),
-        (10**9, 4, 2**20),
-        (10**9, 17, 2**17),
-        (10**9, 10**6, 2**16),
-    ],
-)
-def test_sizes_chunks_by_message_and_receivers(size: int, receivers: int, expected: int) -> None:
-    assert chunk_size(size, receivers) == expected
+@pytest.mark.parametrize("sizes", [[2**16], [2**21], [2**16, 2**20, 2**17], [2**23]])
+def test_message_and_byte_count_do_not_depend_on_chunk_sizes(sizes: list[int]) -> None:
+    message = pb.TrainRequest(reply=pb.Reply(parts=[pb.DevicePart(values=bytes(2**22))]))
+    data = message.SerializeToString()
+
+    split = split_message(pb.TrainRequest, PLAN, [data], next_size=cycle(sizes).__next__)
+
+    sent = [b"".join(each) for each in split]
+    assert sum(map(counted_size, sent)) == len(data)
+    assert sent == [data] or joined([pb.TrainRequest.FromString(x).chunk for x in sent]) == data
 
 
 def test_splits_without_copying_the_message() -> None:
@@ -89,7 +88,7 @@ def test_splits_without_copying_the_message() -> None:
     finally:
         tracemalloc.stop()
 
-    assert peak < 3 * LARGE_CHUNK_BYTES
+    assert peak < 3 * 2**20
 
 
 MIDDLE = bytes(MIN_CHUNK_BYTES)

@@ -216,7 +216,7 @@ class TestSimulatedReplies:
     def result(self, inbox: Inbox, counted: ByteCount) -> object:
         replies = inbox.replies
         accepted = {i: row.tobytes() for i, row in accepted_vectors(replies).items()}
-        return accepted, replies.cohort.rejected, (counted.to_json(), counted.framing())
+        return accepted, replies.cohort.rejected, counted.to_json()
 
     def assert_same_result(
         self, prepared: PreparedRun, streams: Sequence[Stream], payloads: Sequence[Payload | None]

@@ -157,7 +157,8 @@ class TestCountedBytes:
 
         Broadcast(plan, Downlink()).count_simulated([devices], {}, all_bytes)
 
-        assert all_bytes.totals()["down"]["message"] == sum(map(len, sent(plan, devices)))
+        chunks = [pb.TrainResponse.FromString(each).chunk.data for each in sent(plan, devices)]
+        assert all_bytes.totals()["down"]["message"] == sum(map(len, chunks))
         keys = 16 * len(devices) if change else 0
         assert all_bytes.totals()["down"]["payload"] == 8 * Q + 2 * N + keys
 
@@ -176,7 +177,8 @@ class TestCountedBytes:
             broadcast.messages(devices, None, lambda: next(byte_counts, then))
         ):
             if number == 0:
-                assert now.totals()["down"]["message"] == len(message)
+                chunk = pb.TrainResponse.FromString(message).chunk
+                assert now.totals()["down"]["message"] == len(chunk.data)
 
         for byte_count in (now, then):
             assert (
