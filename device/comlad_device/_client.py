@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -33,6 +34,9 @@ from comlad.rounds import (
     StateHistory,
     StateRequest,
     device_messages,
+    next_assignment,
+    slots_ahead,
+    train_ahead,
 )
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
@@ -53,6 +57,7 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
+from comlad_device._ahead import TrainedAhead, TrainingAhead
 from comlad_device._downloads import Datasets, FinalModelRequest
 from comlad_device._ledger import Ledger
 from comlad_device._own_data import OwnData
@@ -161,6 +166,7 @@ class Client:
     _joined: _Joined | None = None
     _assignment: Assignment | None = None  # a round whose computation has not begun
     _pending: PendingReply = field(default_factory=PendingReply)
+    _ahead: TrainingAhead = field(default_factory=TrainingAhead)
     _unused: UnusedLog = field(default_factory=UnusedLog)
     _checkpoints: Collection[int] = ()  # the rounds from which the server can resume
     _own_data: OwnData | None = None
@@ -199,6 +205,7 @@ class Client:
                 rounds = self.final.rounds
             finally:
                 await self._pending.discard()  # its computation uses the ledger and the files
+                self._ahead.cancel()
 
             if not self.has_joined:
                 return rounds
@@ -224,7 +231,9 @@ class Client:
 
     async def deliver_last_reply(self) -> None:
         """Let the server receive the reply that the script sent just before it left the run."""
-        if self.script is not None and self.script.has_answered:
+        script = self.script
+        if script is not None and (script.has_answered or self._ahead.is_expected):
+            await self._ahead.wait_until_taken(is_wanted=lambda: script.has_answered)
             await self._pending.flush()
 
     def reset(self) -> None:
@@ -353,15 +362,25 @@ class Client:
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
         """Compute and send the reply to one round."""
+        if not await self._ahead.wait(stream):
+            return
         group = joined.group.select_slots(assignment.slots)
         states = await self._states_before(stream, group, assignment)
+        ahead = await self._ahead.take()
         if states is None:
             # `Computed()` is an empty reply, which asks the server for the next round.
             self._pending.start(assignment, compute=Computed)
         else:
-            compute = partial(self._compute, group, assignment, states)
-            may_block = group.method.local.evaluator is not None
-            self._pending.start(assignment, compute, may_block=may_block)
+            if ahead is not None and not ahead.fits(assignment, states):
+                logger.info("discarding the training ahead for round %d", ahead.assignment.round)
+                ahead = None
+            overlaps = group.method.start.overlaps
+            compute = partial(self._compute, group, assignment, states, ahead)
+            may_block = overlaps or group.method.local.evaluator is not None
+            reply = self._pending.start(assignment, compute, may_block=may_block)
+            if overlaps:
+                train = partial(self._train_ahead, group, assignment, joined.welcome.rounds)
+                self._ahead.follow(reply, train)
         self._assignment = None
         await self._pending.send(stream)
 
@@ -372,6 +391,8 @@ class Client:
         if self.script is None:
             return
         await self._pending.discard()
+        await self._ahead.wait(stream)  # the run may have stopped early
+        await self._ahead.take()
         device = group.devices[0]
         replies = map(LastAccepted, offer.last_accepted, offer.state_checksums)
         accepted = next(replies, None)
@@ -425,6 +446,7 @@ class Client:
     async def _join(self, stream: TrainStream, connector: Connector, sent: pb.Welcome) -> _Joined:
         """Read the Welcome, fetch the dataset, and send Ready."""
         await self._pending.discard()
+        await self._ahead.take()
         welcome = self._accept_welcome(sent)
         connector.admitted()  # --connect-timeout must not include a long download
         welcome.local.import_optimizer()
@@ -640,16 +662,47 @@ class Client:
         states, _ = self._history.states_before(assignment, group.devices, group.method.state)
         return states
 
+    def _train_ahead(
+        self, group: DeviceGroup, assignment: Assignment, rounds: int, reply: Computed
+    ) -> TrainedAhead | None:
+        """Train the round after a reply if all devices of the process may; runs in a thread."""
+        slots = slots_ahead(group.method, assignment, reply.payloads, rounds)
+        if len(slots) < len(self.devices):
+            return None
+
+        local = group.method.local
+        states = self._history.latest
+        started = time.monotonic()
+        steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
+        with self.slowdown.computing(steps):
+            predicted = within_budget(next_assignment(assignment, slots), local, steps)
+            result = train_ahead(group, predicted, states)
+            if self.script is not None:
+                self.script.result()
+        own_states = {device: states[device] for device in group.devices}
+        return TrainedAhead(predicted, own_states, result, seconds=time.monotonic() - started)
+
     def _compute(
-        self, group: DeviceGroup, assignment: Assignment, before: DeviceStates
+        self,
+        group: DeviceGroup,
+        assignment: Assignment,
+        before: DeviceStates,
+        ahead: TrainedAhead | None = None,
     ) -> Computed:
         """Compute the devices' payloads and metrics, and save their states; may run in a thread."""
         local = group.method.local
-        steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
-        with self.slowdown.computing(steps):
+        if ahead is None:
+            steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
             limited = within_budget(assignment, local, steps)
+            trained = None
+        else:
+            steps = 0
+            limited = replace(assignment, steps=ahead.assignment.steps)
+            trained = ahead.result
+
+        with self.slowdown.computing(steps):
             try:
-                payloads, after = device_messages(group, limited, before)
+                payloads, after = device_messages(group, limited, before, trained)
             except OutdatedScriptError as error:
                 self._replace_script(error)
                 payloads, after = device_messages(group, limited, before)

@@ -74,7 +74,7 @@ class PendingReply:
 
     def start(
         self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
-    ) -> None:
+    ) -> asyncio.Future[Computed]:
         """Begin to compute a reply. Any earlier reply must have been discarded.
 
         A short computation runs at once on the event loop. It runs in a thread instead if the
@@ -102,6 +102,7 @@ class PendingReply:
 
         without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
         self._reply = _StartedReply(without_model, computation)
+        return computation
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
         """Send the reply from byte `offset` on, unless the stream ends before it is ready."""

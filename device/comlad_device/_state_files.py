@@ -58,8 +58,8 @@ def open_state_files(
 
     Args:
         option: The value of --state. "auto" selects the XDG state directory if the run has a local
-            optimizer, its audits need the states, or a script's device has any state. Otherwise it
-            saves nothing.
+            optimizer or overlap, its audits need the states, or a script's device has any state.
+            Otherwise it saves nothing.
         run: The run's id and the devices select the directory.
         signature: Identifies the structure of a script's state; empty if it has none. A changed
             script gets a different directory, because the saved state does not fit it.
@@ -80,7 +80,7 @@ def open_state_files(
             raise ConfigError(message, key="--state", code="unwritable") from error
 
     is_audited = run.audited and needs_commitments(run.device_state)
-    if not (layout.has_optimizer or is_audited or layout.has_script):
+    if not (layout.has_training_state or is_audited):
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"

@@ -33,8 +33,8 @@ def _result_of_older_model() -> _Patch:
     """A device identifies its script's cached result only by the round number."""
     original = ScriptProcess.start
 
-    def start(script: ScriptProcess, round: int, base: bytes, *vectors: Any) -> None:
-        original(script, round, b"", *vectors)
+    def start(script: ScriptProcess, round: int, base: bytes, *vectors: Any, **flags: Any) -> None:
+        original(script, round, b"", *vectors, **flags)
 
     return patch.object(ScriptProcess, "start", start)
 

@@ -88,6 +88,9 @@ class Devices(Validated):
             devices per round, whichever is smaller.
         grace: A round waits for stragglers until this multiple of the median reply time has passed
             (default: 1.5 with `max_staleness`; otherwise a round waits until its deadline).
+        overlap: Devices train the next round while their update and the new model are in transit.
+            They start from the previous global model plus the change in their own last message.
+            This requires local steps or training scripts.
         samples: With [problem] weights = "samples", the verified sample count of each device. If a
             device claims more samples, the server uses this count instead.
         cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
@@ -123,6 +126,7 @@ class Devices(Validated):
     max_skipped: Probability = 0.25
     retired: tuple[int, ...] = ()
     names: tuple[str, ...] | None = None
+    overlap: bool = False
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)

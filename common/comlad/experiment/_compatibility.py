@@ -22,6 +22,7 @@ from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
 from comlad.problems import PROBLEMS, External, Problem
 from comlad.rounds import AttackTarget, default_target
 from comlad.runs import Evaluation
+from comlad.steps import Step
 
 Runner = Literal["inprocess", "processes", "kubernetes"]
 
@@ -40,6 +41,7 @@ class Setup(NamedTuple):
     attack: object
     devices: Devices = Devices(1)
     aggregator: Aggregation | None = None
+    step: Step | None = None
     evaluation: Evaluation = Evaluation()
     attack_target: AttackTarget | None = None
     runner: Runner | None = None
@@ -119,6 +121,13 @@ def _is_like_marina(setup: Setup) -> bool:
     is_first_update = False
     estimator = setup.estimator
     return estimator.uses_previous or estimator.sends_uncompressed(is_full_round, is_first_update)
+
+
+def _has_plain_server_momentum(setup: Setup) -> bool:
+    """Return True if the server's momentum moves every coordinate in every round."""
+    step = setup.step
+    has_momentum = getattr(step, "momentum", 0) or getattr(step, "beta1", 0)
+    return bool(has_momentum)
 
 
 _AUDIT = Condition("[audit]", lambda run: run.audited)
@@ -225,6 +234,9 @@ _REDRAWN_ATTACKERS = Condition("[devices] redraw", lambda run: run.devices.redra
 _RETIRED_DEVICES = Condition("[devices] retired", lambda run: run.devices.retired)
 _DEVICE_SAMPLING = Condition("[devices] per_round", lambda run: run.devices.per_round)
 _ASYNCHRONOUS = Condition("[devices] max_staleness", lambda run: run.devices.max_staleness)
+_OVERLAP = Condition("[devices] overlap", lambda run: run.devices.overlap)
+_GRACE = Condition("[devices] grace", lambda run: run.devices.grace)
+_SERVER_MOMENTUM = Condition("plain server momentum", _has_plain_server_momentum)
 _AUDITED_STATE = Condition(
     "[audit] with private device state, such as a momentum",
     lambda run: run.audited and needs_commitments(StateLayout(run.estimator, run.local.optimizer)),
@@ -252,6 +264,9 @@ _LOCAL_TRAINING = Condition("[local]", lambda run: run.local != Local())
 _MODEL_CHANGES = Condition(
     "[local] optimizer or a training script",
     lambda run: _LOCAL_OPTIMIZER.applies(run) or _SCRIPTS.applies(run),
+)
+_ANY_TRAINING = Condition(
+    "local steps or a training script", lambda run: run.local.trains or _SCRIPTS.applies(run)
 )
 _ATTACK_ON_DATA = Condition(
     "an attack on the data or its gradients",
@@ -281,6 +296,7 @@ _USE_TIME_BUDGET = (
     f"{_USE_SYNCHRONOUS} (with local steps, local.budget_s keeps slow devices on time)"
 )
 _USE_BUILTIN_ATTACK = 'set attack = { kind = "sign-flip" } or another built-in attack'
+_USE_NO_OVERLAP = "set devices.overlap = false"
 _USE_GROUP_NORM = "use GroupNorm"
 _USE_SCRIPT_TABLE = "put the script's settings in [script]"
 _OWN_LOOP = "the script runs its own training loop"
@@ -370,6 +386,19 @@ _IMPOSSIBLE = {
         _ASYNCHRONOUS,
         _REDRAWN_ATTACKERS,
     ): "the cache would collect attacks from more than f devices; set devices.redraw = false",
+    (_OVERLAP, _ASYNCHRONOUS): "overlap relies on each update counting in exactly one round; "
+    f"{_USE_SYNCHRONOUS}",
+    (_OVERLAP, _DEVICE_SAMPLING): "a device does not know whether the next round will draw it; "
+    "remove devices.per_round",
+    (_OVERLAP, _GRACE): "a device that has missed a round loses its head start, and would stay "
+    "behind the median; remove devices.grace",
+    (_OVERLAP, _SERVER_MOMENTUM): "the momentum amplifies the delay, and training gets much worse; "
+    'set step = { kind = "sgd", learning_rate = 1.0, momentum = 0.0 }, '
+    'or use preset = "streaming-diloco"',
+    (
+        _OVERLAP,
+        _ROSDHB,
+    ): "a device cannot tell how the server's momentum uses its message; remove [estimator]",
     (_TOLERATED_FRACTION, _DEVICE_SAMPLING): "that fraction could be a majority within one round; "
     "set devices.tolerate = 1 or another number of devices",
     (_TOLERATED_FRACTION, _UNLIMITED_COUNTS): "one device could claim most of the samples; "
@@ -414,6 +443,8 @@ _NOT_IMPLEMENTED = {
         _KUBERNETES,
     ): "the pods share one data volume and keep no privacy ledger; "
     f"{_USE_SIMULATED}, or let each data owner run comlad-device --ledger",
+    (_OVERLAP, _AUDIT): f"audits recompute an update from its round's model; {_USE_NO_OVERLAP}",
+    (_OVERLAP, _SHARED_SUBSETS): "a device must know its next task in advance; remove [coding]",
     (_DEVICE_SAMPLING, _DRACO): "decoding needs all devices; remove devices.per_round",
     (
         _DEVICE_SAMPLING,
@@ -452,6 +483,8 @@ _REQUIRED = {
         _ONE_FIXED_SUBSET,
     ): "weights are per device, so each device must keep a single subset; "
     'set problem.weights = "scaled"',
+    (_OVERLAP, _ANY_TRAINING): "a single gradient is not a change of the model; "
+    f"{_USE_NO_OVERLAP}, or set local.steps above 1",
     (_VERIFIED_SAMPLES, _SAMPLE_WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
     (_WEIGHT_CAP, _SAMPLE_WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",
     (_ERROR_INTO_MODEL, _MODEL_CHANGES): "without one, an update is a gradient instead of a model "

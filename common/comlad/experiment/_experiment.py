@@ -120,6 +120,7 @@ class Experiment:
             attack=self.attack,
             devices=self.devices,
             aggregator=self.aggregator,
+            step=self.step,
             evaluation=self.evaluation,
             runner=runner,
             has_buffers=has_buffers,
@@ -130,7 +131,8 @@ class Experiment:
 
     @property
     def device_state(self) -> StateLayout:
-        return StateLayout(self.estimator, self.local.optimizer, self.uses_scripts)
+        optimizer = self.local.optimizer
+        return StateLayout(self.estimator, optimizer, self.uses_scripts, self.devices.overlap)
 
     @property
     def uses_scripts(self) -> bool:

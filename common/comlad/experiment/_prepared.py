@@ -259,6 +259,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         local=experiment.local,
         batch_size=batch_size,
         compressor=experiment.compressor,
+        overlap=experiment.devices.overlap,
     )
 
     optimizer = ServerOptimizer(experiment.step)
@@ -283,6 +284,7 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         local=device_stages.local,
         estimator=estimator,
         compressor=device_stages.compressor,
+        start=device_stages.start,
         downlink=DownlinkStage(experiment.downlink, seed, mask_compressor),
         aggregator=aggregator,
         optimizer=optimizer,

@@ -1,6 +1,6 @@
 """The stages of a training round. A `Method` holds one implementation of each.
 
-    downlink → local update → estimator → compressor → aggregator → server optimizer
+    downlink → start → local update → estimator → compressor → aggregator → server optimizer
 
 A round calls the stages and never asks which implementation it has. To add one, write a class
 in the stage's module and select it in `device_method` or `round_aggregator`. New settings go into
@@ -46,6 +46,7 @@ from comlad.method._method import (
 )
 from comlad.method._script_settings import ScriptSettings
 from comlad.method._server_optimizer import ServerOptimizer, is_finite
+from comlad.method._start import OverlappedStart
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
 __all__ = [
@@ -67,6 +68,7 @@ __all__ = [
     "LocalResult",
     "LocalUpdate",
     "Method",
+    "OverlappedStart",
     "RoundAggregator",
     "Sampling",
     "ScriptResult",

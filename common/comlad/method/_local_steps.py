@@ -160,9 +160,8 @@ class LocalTraining(Objective):
             total: Receives the sum, shape (Q,). With k < K steps, it is multiplied by K / k.
             steps: The steps to take.
         """
-        assert self._local.learning_rate is not None  # set by `prepare`
         local_model = model.copy()
-        rate = self._local.learning_rate / self._weight(subset[0])
+        rate = self.step_rate(subset[0])
         for step in steps:
             gradient = self._gradients(local_model, subset, samples, step)[0]
             if step > 0:
@@ -230,6 +229,11 @@ class LocalTraining(Objective):
         if skipped_steps.any():
             new_state[_SKIPPED_STEPS] = skipped_steps
         return new_state
+
+    def step_rate(self, subset: int) -> float:
+        """Return γ / w_k, by which a plain SGD step multiplies the gradient of a subset."""
+        assert self._local.learning_rate is not None  # set by `prepare`
+        return self._local.learning_rate / self._weight(subset)
 
     def _gradients(
         self, model: Vector, subsets: _Subsets, samples: Samples | None, step: int

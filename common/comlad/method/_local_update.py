@@ -94,14 +94,16 @@ class LocalUpdate:
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         """Compute the update of each device, given its state before the round."""
         has_buffers = len(batch.buffers) > 0  # such as BatchNorm statistics
-        if not has_buffers:
+        if not has_buffers and batch.starts is None:
             return self._updates(batch, states)
 
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
-            stage = self._with_buffers(batch.buffers)  # each device trains its own copy
-            gradients, optimizer_states = stage._updates(batch.select([row]), [states[row]])
+            task = batch.of_device(row)
+            stage = self._with_buffers(task.buffers)  # each device trains its own copy
+            gradients, optimizer_states = stage._updates(task, [states[row]])
             gradient = gradients[0]
-            gradient.buffers = stage.objective.trained_buffers()
+            if len(task.buffers):
+                gradient.buffers = stage.objective.trained_buffers()
             return gradient, optimizer_states[0]
 
         results = map_rows(train, len(states), self.objective.threads)
@@ -116,6 +118,14 @@ class LocalUpdate:
         rows = self._coded_gradients(batch, batch.model)
         gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
         return gradients, _no_states(len(rows))
+
+    def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
+        """Begin the work of a later call without waiting; return False if the stage cannot."""
+        return False
+
+    def model_change_factor(self, subsets: NDArray[np.intp]) -> float:
+        """Return the factor that turns the update of a device's subsets into start − result."""
+        return 1.0
 
     def lacks_state(self, device: int, state: StateVectors) -> bool:
         """Return True if the device's script keeps state, but `state` does not contain it."""
@@ -205,6 +215,12 @@ class PseudoGradients(LocalUpdate):
     @cached_property
     def update_objective(self) -> LocalTraining:
         return LocalTraining(self.objective, self.settings)
+
+    def model_change_factor(self, subsets: NDArray[np.intp]) -> float:
+        if self.settings.optimizer is not None:
+            return 1.0
+        (subset,) = subsets
+        return self.update_objective.step_rate(subset)
 
     def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
         steps = batch.steps
@@ -297,13 +313,19 @@ class Script(Protocol):
         model: Vector,
         buffers: Vector,
         global_model: Vector | None = None,
+        *,
+        overlaps: bool = False,
     ) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
 
         `base` is a digest of the global model, its buffers and the plan's extras. The round alone
         does not identify them, because a restarted server may repeat it with a different model.
-        `global_model` is None if `model` is the global model.
+        `global_model` is None if `model` is the global model. If the round `overlaps` with the
+        previous one, `base` covers the device's start instead, and `score` gets the global model.
         """
+
+    def score(self, model: Vector, buffers: Vector) -> None:
+        """Add the scores of the global model to the result of an overlapping round, if due."""
 
     def result(self) -> ScriptResult:
         """Wait for the result of the latest round; it has no update if the script has exited."""
@@ -350,29 +372,45 @@ class ScriptUpdate(LocalUpdate):
         device_ids = batch.subsets[:, 0].tolist()  # with scripts, device k has only subset k
         scripts = [self.scripts[device] for device in device_ids]
 
-        base_hash = sha256(np.ascontiguousarray(batch.model).data)
-        base_hash.update(batch.buffers.tobytes())
-        base_hash.update(batch.extras.data)
-
         # Start all scripts before waiting for any, so that they train concurrently.
-        updates = []
-        for script, state in zip(scripts, states, strict=True):
-            start_model = self.estimator.start_model(batch.model, state)
-            is_own_model = keeps_own_model(self.estimator) or (start_model != batch.model).any()
-            global_model = batch.model if is_own_model else None
-            script.continue_from(state)
-            script.start(batch.round, base_hash.digest(), start_model, batch.buffers, global_model)
-            # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The next loop adds
-            # the second term.
-            offset = np.subtract(batch.model, start_model, out=start_model)
-            updates.append(LocalGradient(batch.model, offset))
-
+        updates = [self._start(batch, row, state) for row, state in enumerate(states)]
         for script, update in zip(scripts, updates, strict=True):
+            if batch.starts is not None:
+                script.score(batch.model, batch.buffers)
             result = script.result()
             if result.change is not None:
                 update.gradient += result.change
                 update.buffers = result.buffers
         return updates, [script.result().state for script in scripts]
+
+    def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
+        for row, state in enumerate(states):
+            self._start(batch, row, state)
+        return True
+
+    def _start(self, batch: TaskBatch, row: int, state: StateVectors) -> LocalGradient:
+        """Start a device's script, and return its update without the script's change."""
+        task = batch.of_device(row)
+        script = self.scripts[int(task.subsets[0, 0])]
+        base_hash = sha256(np.ascontiguousarray(task.model).data)
+        base_hash.update(task.buffers.tobytes())
+        base_hash.update(task.extras.data)
+
+        start_model = self.estimator.start_model(task.model, state)
+        is_own_model = keeps_own_model(self.estimator) or (start_model != task.model).any()
+        script.continue_from(state)
+        script.start(
+            task.round,
+            base_hash.digest(),
+            start_model,
+            task.buffers,
+            global_model=task.model if is_own_model else None,
+            overlaps=batch.starts is not None,
+        )
+        # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The script's change is
+        # the second term.
+        offset = np.subtract(task.model, start_model, out=start_model)
+        return LocalGradient(task.model, offset)
 
     def lacks_state(self, device: int, state: StateVectors) -> bool:
         return self.scripts[device].lacks_state(state)

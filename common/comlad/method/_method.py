@@ -5,7 +5,7 @@ coordinates that a sparsifier keeps; server and device both derive it from a sho
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from comlad.method._local_update import (
     ScriptUpdate,
 )
 from comlad.method._server_optimizer import ServerOptimizer
+from comlad.method._start import GlobalStart, OverlappedStart
 from comlad.method._tasks import Minibatches
 from comlad.problems import ExternalObjective, Objective
 from comlad.steps import Optimizer
@@ -44,6 +45,7 @@ class StateLayout(NamedTuple):
     estimator: Estimator
     optimizer: Optimizer | None
     has_script: bool = False
+    overlaps: bool = False  # the state includes the model from which the next round starts
 
     @property
     def has_optimizer(self) -> bool:
@@ -51,15 +53,20 @@ class StateLayout(NamedTuple):
         return self.optimizer is not None
 
     @property
+    def has_training_state(self) -> bool:
+        """True if the state has more than the estimator's vectors. It is then saved to disk."""
+        return self.has_optimizer or self.has_script or self.overlaps
+
+    @property
     def vector_count(self) -> int:
         """The number of model-sized vectors in the state of one device."""
         moments = () if self.optimizer is None else self.optimizer.moment_names
-        return self.estimator.state_size.device + len(moments)
+        return self.estimator.state_size.device + len(moments) + int(self.overlaps)
 
     @property
     def on_devices(self) -> bool:
         """True if devices keep any state between rounds, apart from that of their scripts."""
-        return self.has_optimizer or self.estimator.state_size.device > 0
+        return self.has_optimizer or self.overlaps or self.estimator.state_size.device > 0
 
     @property
     def needs_last_accepted(self) -> bool:
@@ -74,7 +81,7 @@ class StateLayout(NamedTuple):
     @property
     def is_recoverable(self) -> bool:
         """True if the server has a copy of the whole state, so that a device can restore it."""
-        if self.has_optimizer or self.has_script:
+        if self.has_training_state:
             return False
         return self.vector_count == len(self.estimator.replicated)
 
@@ -86,7 +93,7 @@ class StateLayout(NamedTuple):
         round may have left a state. If the server mirrors one of the estimator's vectors, the
         checksum of that vector tells the two states apart. Otherwise the reply's checksum is used.
         """
-        return (self.has_optimizer or self.has_script) and not self.estimator.replicated
+        return self.has_training_state and not self.estimator.replicated
 
 
 @dataclass(frozen=True, eq=False)
@@ -96,6 +103,7 @@ class DeviceMethod:
     local: LocalUpdate
     estimator: Estimator
     compressor: Compressor
+    start: GlobalStart = field(default_factory=GlobalStart, kw_only=True)
 
     @property
     def coding(self) -> Coding:
@@ -130,7 +138,8 @@ class DeviceMethod:
     @cached_property
     def state(self) -> StateLayout:
         has_script = isinstance(self.local, ScriptUpdate)
-        return StateLayout(self.estimator, self.local.settings.optimizer, has_script)
+        optimizer = self.local.settings.optimizer
+        return StateLayout(self.estimator, optimizer, has_script, self.start.overlaps)
 
     def lacks_state(self, device: int, state: StateVectors) -> bool:
         """Return True if a device with an accepted reply needs more than this state to continue."""
@@ -232,6 +241,7 @@ def device_method(
     batch_size: int | None,
     estimator: Estimator,
     compressor: Compressor,
+    overlap: bool = False,
 ) -> DeviceMethod:
     """Select the stages that run on a device; `batch_size` is None to use all samples."""
     minibatches = Minibatches(
@@ -263,7 +273,8 @@ def device_method(
         stage = GradientPairs(objective, coding, device_count, minibatches=minibatches)
     else:
         stage = LocalUpdate(objective, coding, device_count, minibatches=minibatches)
-    return DeviceMethod(stage, estimator, compressor)
+    start = OverlappedStart(estimator) if overlap else GlobalStart()
+    return DeviceMethod(stage, estimator, compressor, start=start)
 
 
 def uncompressed(compressor: Compressor) -> Identity:

@@ -60,6 +60,13 @@ class Sampling(Validated):
         return float(np.minimum(objective.sizes, size).sum() / objective.sizes.sum())
 
 
+class Start(NamedTuple):
+    """The model from which a device trains, shape (Q,), and its buffers, shape (B,)."""
+
+    model: Vector
+    buffers: Vector
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class TaskBatch:
     """The tasks of M devices that are computed together.
@@ -79,6 +86,16 @@ class TaskBatch:
     steps: Sequence[Steps] | None = None  # the local steps of each device; None for all K
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
     extras: Extras = NO_EXTRAS
+    # The start of each device; None if all train from `model` and `buffers`.
+    starts: Sequence[Start] | None = None
+
+    def of_device(self, row: int) -> "TaskBatch":
+        """The batch of one device, whose `model` and `buffers` are the device's start."""
+        batch = self.select([row])
+        if self.starts is None:
+            return batch
+        model, buffers = self.starts[row]
+        return replace(batch, model=model, buffers=buffers, starts=None)
 
     def samples_of(self, row: int) -> Samples | None:
         """The minibatches of one device, one per subset; None for all samples."""
@@ -103,6 +120,7 @@ class TaskBatch:
             subsets=self.subsets[rows],
             samples=samples,
             steps=steps,
+            starts=None if self.starts is None else [self.starts[row] for row in rows],
         )
 
 

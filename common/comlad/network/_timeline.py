@@ -48,11 +48,16 @@ class Fleet:
 
 
 class Delivery(NamedTuple):
-    """An exchange with one process: it downloads a model, computes, and uploads its reply."""
+    """An exchange with one process: it downloads a model, computes, and uploads its reply.
+
+    A process that trains ahead is busy with that until `busy_until`. `compute_s` is the computation
+    that it can begin only after both the download and that time.
+    """
 
     sent_at: float
     compute_s: float
     reply_bytes: int
+    busy_until: float = 0.0
 
 
 class Activity(NamedTuple):
@@ -93,6 +98,7 @@ class Timeline:
             self.links.append(Link(up, down))
 
         self.exchanges: dict[Process, Delivery] = {}
+        self.replied_at: dict[Process, float] = {}  # the start of each process's latest upload
         self._shared = (_SharedChannel(server.down), _SharedChannel(server.up))
         self._events: list[_StageStart] = []  # a heap
 
@@ -130,6 +136,7 @@ class Timeline:
 
             _, process, stage = heappop(self._events)
             if stage == _UP:
+                self.replied_at[process] = now
                 self._transfer(process, _UP, now, self.exchanges[process].reply_bytes)
             else:
                 del self.exchanges[process]
@@ -190,6 +197,7 @@ class Timeline:
         """A copy of the exchanges as JSON values."""
         return {
             "exchanges": list(self.exchanges.items()),
+            "replied_at": list(self.replied_at.items()),
             "events": list(self._events),
             "shared": [[shared.time, shared.served, list(shared.flows)] for shared in self._shared],
         }
@@ -197,6 +205,7 @@ class Timeline:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
         self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
+        self.replied_at = {tuple(ids): time for ids, time in state.get("replied_at", ())}
         self._events = [
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]
@@ -223,7 +232,10 @@ class Timeline:
         """Schedule the next stage once both links have carried a message."""
         arrival = now + self._channel(process, direction).delay_s
         if direction == _DOWN:
-            event = _StageStart(arrival + self.exchanges[process].compute_s, process, _UP)
+            exchange = self.exchanges[process]
+            compute_s = max(exchange.busy_until - arrival, 0) + exchange.compute_s
+            self.exchanges[process] = exchange._replace(compute_s=compute_s)
+            event = _StageStart(arrival + compute_s, process, _UP)
         else:
             event = _StageStart(arrival, process, _ARRIVED)
         heappush(self._events, event)

@@ -15,6 +15,7 @@ Read `_plan.py` first, then `_device.py` and `_server.py`, which are the two hal
 `_updates.py` contains the difference between synchronous and asynchronous rounds.
 """
 
+from comlad.rounds._ahead import next_assignment, slots_ahead, train_ahead
 from comlad.rounds._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
 from comlad.rounds._attacker import (
     AttackOptions,
@@ -98,13 +99,16 @@ __all__ = [
     "device_group",
     "device_messages",
     "is_omniscient",
+    "next_assignment",
     "plan_from_arrays",
     "plan_round",
     "plan_to_arrays",
     "process_groups",
     "read_buffers",
     "run_devices",
+    "slots_ahead",
     "states_after_round",
+    "train_ahead",
     "with_cache_view",
     "with_recorded_updates",
 ]

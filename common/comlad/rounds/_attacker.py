@@ -224,10 +224,15 @@ class _AttackedRound(Interceptor):
             if device in self._byzantine and schedule.is_active(round, device, key)
         }
 
+    @cached_property
+    def _batch(self) -> TaskBatch:
+        """The tasks, whose subsets and samples the attack sees."""
+        return self.group.tasks(self.plan)
+
     def compute(
         self, local: LocalUpdate, batch: TaskBatch, states: Sequence[StateVectors]
     ) -> LocalResult:
-        self._batch = batch  # `_apply` later shows the attack its subsets and samples
+        self._batch = batch  # saves drawing the minibatches again
         if not (self.attacker.poisons_data and self._attacking):
             return local(batch, states)
 
@@ -479,7 +484,7 @@ class _AttackedRound(Interceptor):
         keys = tuple(secrets.keys[device] for device in devices)
         group = DeviceGroup(method, tuple(devices), keys)
         before = [self.states.get(device, NO_STATE).as_simulated for device in devices]
-        listener = _Listener(method.estimator) if self.attacker.target == "update" else None
+        listener = _Listener(method) if self.attacker.target == "update" else None
         result = run_devices(group, plan, before, interceptor=listener or Interceptor())
 
         self.simulated = {
@@ -493,11 +498,11 @@ class _AttackedRound(Interceptor):
 class _Listener(Interceptor):
     """Records the estimators' vectors, and skips their compression unless it affects later ones."""
 
-    estimator: Estimator
+    method: DeviceMethod
 
     def updates(self, vectors: Sequence[Vector]) -> Sequence[Message]:
         self.vectors = vectors
-        if keeps_own_model(self.estimator):
+        if keeps_own_model(self.method.estimator) or self.method.start.overlaps:
             return vectors
         return [None] * len(vectors)  # None means no reply, so nothing is compressed
 

@@ -120,6 +120,7 @@ class DeviceRound(NamedTuple):
     """The intermediate results of a round, with one entry per slot."""
 
     method: DeviceMethod
+    batch: TaskBatch
     gradients: Sequence[LocalGradient]
     residuals: Sequence[Message]  # the inputs of the compressor
     payloads: Payloads
@@ -127,8 +128,12 @@ class DeviceRound(NamedTuple):
     optimizer_states: Sequence[StateVectors]  # after the local steps
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
-        """A device's estimator and optimizer state after it has sent this payload."""
+        """A device's state after it has sent this payload."""
         state = self.pending[slot]
+        start_state: StateVectors = {}
+        if payload is not None:
+            local = self.method.local
+            start_state = self.method.start.state_after(local, self.batch, slot, payload, state)
         if payload is not None and learns_from_messages(self.method.estimator):
             decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
             payload.write_to(decoded)
@@ -137,9 +142,9 @@ class DeviceRound(NamedTuple):
             uncompressed = residual if isinstance(residual, np.ndarray) else decoded
             state = self.method.estimator.commit(uncompressed, decoded, state)
         optimizer_state = self.optimizer_states[slot]
-        if not optimizer_state:
+        if not optimizer_state and not start_state:
             return state
-        return {**state, **optimizer_state}
+        return {**state, **optimizer_state, **start_state}
 
 
 # Gradients overflow if the model diverges. The server rejects payloads that are not finite.
@@ -149,11 +154,16 @@ def run_devices(
     assignment: Assignment,
     states: Sequence[StateVectors],
     interceptor: Interceptor = _HONEST,
+    trained: LocalResult | None = None,
 ) -> DeviceRound:
-    """Run the device stages for all slots, given each device's state before the round."""
+    """Run the device stages for all slots, given each device's state before the round.
+
+    `trained` is the result of the local update, if the devices have computed it ahead of time.
+    """
     method = group.method
     estimator = method.estimator
-    gradients, optimizer_states = interceptor.compute(method.local, group.tasks(assignment), states)
+    batch = method.start.add_to(group.tasks(assignment), states)
+    gradients, optimizer_states = trained or interceptor.compute(method.local, batch, states)
     if assignment.max_staleness and assignment.last_accepted is not None:
         # In an asynchronous run, a momentum decays once per round rather than once per reply.
         for gradient, accepted in zip(gradients, assignment.last_accepted, strict=True):
@@ -178,6 +188,7 @@ def run_devices(
 
     return DeviceRound(
         method=method,
+        batch=batch,
         gradients=gradients,
         residuals=residuals,
         payloads=group.compress(assignment, residuals),
@@ -188,16 +199,19 @@ def run_devices(
 
 @np.errstate(over="ignore", invalid="ignore")
 def device_messages(
-    group: DeviceGroup, assignment: Assignment, states: DeviceStates
+    group: DeviceGroup,
+    assignment: Assignment,
+    states: DeviceStates,
+    trained: LocalResult | None = None,
 ) -> tuple[Payloads, DeviceStates]:
     """Compute the payload of each slot, and the states of all devices after sending.
 
     A payload is None if the device sends no reply. A device whose reply is not accepted must return
-    to its entry in `states`; see `StateHistory`.
+    to its entry in `states`; see `StateHistory`. `trained` is as in `run_devices`.
     """
     interceptor = group.attacker(group, assignment, states)
     before = [states.get(device, NO_STATE).estimator for device in group.devices]
-    result = run_devices(group, assignment, before, interceptor)
+    result = run_devices(group, assignment, before, interceptor, trained)
     new_states = [result.state_after(slot, payload) for slot, payload in enumerate(result.payloads)]
 
     payloads = interceptor.messages(result.residuals, result.payloads)

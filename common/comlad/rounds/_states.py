@@ -155,6 +155,11 @@ class StateHistory:
         """Replace a lost state. The replacement is valid while `accepted` is the last reply."""
         self._recovered[device] = (accepted, state)
 
+    @property
+    def latest(self) -> DeviceStates:
+        """The states that the devices have if their latest replies are accepted."""
+        return self._latest
+
     def estimator_states(self, device: int) -> list[StateVectors]:
         """All kept estimator states of a device, from the oldest to the newest."""
         return [entry.state.estimator for entry in self._entries.get(device, {}).values()]

@@ -42,6 +42,8 @@ class SimulatedClock(ArrivalSource):
         self._absent: set[Process] = set()
         self._next_absence_change = 0.0  # the time at which a process next leaves or returns
         self._absence_change_count = 0  # since the current round began
+        # The round that each process trains ahead once its latest reply is ready.
+        self._rounds_ahead: dict[Process, int] = {}
         self._withholding: list[Process] = []  # attackers that wait until the last moment to reply
 
     def begin(self, round: int, coordinator: Coordinator) -> Participation:
@@ -84,11 +86,17 @@ class SimulatedClock(ArrivalSource):
         return {device: count for device, count in enumerate(counts) if count < local.steps}
 
     def state(self) -> Mapping[str, Any]:
-        return {"now": self.now, "absent": sorted(self._absent), **self._timeline.state()}
+        return {
+            "now": self.now,
+            "absent": sorted(self._absent),
+            "rounds_ahead": list(self._rounds_ahead.items()),
+            **self._timeline.state(),
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]
         self._absent = {tuple(process) for process in state["absent"]}
+        self._rounds_ahead = {tuple(ids): round for ids, round in state.get("rounds_ahead", ())}
         self._timeline.restore(state)
 
     def _connect(self, coordinator: Coordinator) -> None:
@@ -160,13 +168,36 @@ class SimulatedClock(ArrivalSource):
                     self._withholding.append(process)
                 continue
 
-            # The devices of a process compute in parallel.
-            step_times_s = [step_seconds[device] for device in coordinator.owed[process].devices]
-            compute_s = max(step_s * self._local.steps_in_budget(step_s) for step_s in step_times_s)
+            compute_s = self._compute_seconds(coordinator.owed[process].devices, step_seconds)
             down_bytes, up_bytes = network.message_bytes(process)
-            self._timeline.start(process, Delivery(self.now, compute_s, up_bytes), down_bytes)
+            delivery = Delivery(self.now, compute_s, up_bytes)
+            delivery = self._with_training_ahead(delivery, process, network)
+            self._timeline.start(process, delivery, down_bytes)
         if instant_repliers:
             self._deliver(network, dict.fromkeys(instant_repliers, self.now))
+
+    def _compute_seconds(self, devices: Iterable[int], step_seconds: Sequence[float]) -> float:
+        """The time that a process trains in a round. Its devices compute in parallel."""
+        step_times_s = [step_seconds[device] for device in devices]
+        return max(step_s * self._local.steps_in_budget(step_s) for step_s in step_times_s)
+
+    def _with_training_ahead(
+        self, delivery: Delivery, process: Process, network: SimulatedProcesses
+    ) -> Delivery:
+        """Account for the training that a process began when its previous reply was ready."""
+        plan = network.opened.plan
+        trained_round = self._rounds_ahead.pop(process, None)
+        if network.devices.ahead.issuperset(process):
+            self._rounds_ahead[process] = plan.round + 1
+        if trained_round is None or plan.last_accepted is None:
+            return delivery
+
+        trained_s = self._compute_seconds(process, self._fleet.step_seconds(trained_round))
+        busy_until = self._timeline.replied_at.get(process, -math.inf) + trained_s
+        were_accepted = all(plan.last_accepted[i].next_round == plan.round for i in process)
+        is_usable = were_accepted and trained_round == plan.round
+        compute_s = 0.0 if is_usable else delivery.compute_s
+        return delivery._replace(compute_s=compute_s, busy_until=max(busy_until, 0.0))
 
     def _withholding_end(self, coordinator: Coordinator) -> float:
         """Return the last time at which the withheld replies are sure to count."""

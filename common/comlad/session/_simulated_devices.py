@@ -21,7 +21,10 @@ from comlad.rounds import (
     ServerState,
     device_messages,
     is_omniscient,
+    next_assignment,
+    slots_ahead,
     states_after_round,
+    train_ahead,
 )
 from comlad.runs import Participation
 from comlad.session._rounds import OpenRound
@@ -41,6 +44,7 @@ class SimulatedDevices:
         committed: Keeps the private states for audits; None if audits do not need them.
         observe: Called with each assignment that devices compute, and their payloads.
         local_steps: Given a round, returns the step count of each device that stops early.
+        rounds: The number of rounds of the run.
     """
 
     group: DeviceGroup
@@ -50,6 +54,7 @@ class SimulatedDevices:
     committed: CommittedStates | None
     observe: Observer
     local_steps: Callable[[int], Mapping[int, int]]
+    rounds: int
 
     def __post_init__(self) -> None:
         # The attackers whose attack reads the honest updates.
@@ -61,6 +66,7 @@ class SimulatedDevices:
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.declined: set[int] = set()  # the scripts that skipped their latest round
         self.failures: dict[int, Failure] = {}  # of scripts, since the current round opened
+        self.ahead: set[int] = set()  # the devices that train ahead after their latest reply
         self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
         # The states that the devices will have if their computed replies are accepted.
         self.after: dict[int, DeviceState] = {}
@@ -136,6 +142,7 @@ class SimulatedDevices:
         self.declined.difference_update(group.devices)
         self.declined.update(local.declining_devices(group.devices))
         self.failures.update(local.script_failures(group.devices))
+        self._train_ahead(group, assignment, payloads, after)
 
         if self.committed is not None:
             payloads = self.committed(group.devices, payloads, before, after)
@@ -154,6 +161,23 @@ class SimulatedDevices:
             if device in final.last_accepted and local.lacks_state(device, state):
                 lost.append(device)
         return lost
+
+    def _train_ahead(
+        self,
+        group: DeviceGroup,
+        assignment: Assignment,
+        payloads: Sequence[Payload | None],
+        after: DeviceStates,
+    ) -> None:
+        """Start the scripts' next round, as a device process does.
+
+        A script may have state that comlad cannot roll back, so it must train the same rounds in
+        both engines. Built-in training has no such state, and can wait for the round's plan.
+        """
+        slots = slots_ahead(group.method, assignment, payloads, self.rounds)
+        self.ahead = {group.devices[slot] for slot in slots}
+        if slots and group.method.state.has_script:
+            train_ahead(group.select_slots(slots), next_assignment(assignment, slots), after)
 
     def _recover(self, opened: OpenRound, lost: Collection[int]) -> None:
         """Replace lost estimator states with the server's copies.

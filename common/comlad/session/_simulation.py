@@ -94,6 +94,7 @@ class Simulation:
             committed=job.committed_states(),
             observe=observe,
             local_steps=self.arrivals.local_steps,
+            rounds=job.rounds,
         )
         known_model = _known_model(job, self.session)
         self._models: dict[Process, int | None] = dict.fromkeys(self._processes, known_model)

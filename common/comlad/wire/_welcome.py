@@ -79,6 +79,7 @@ class Welcome:
     local: Local = field(default_factory=Local)
     evaluation_every: int = 1
     audited: bool = False
+    overlap: bool = False
     downlink_bits: int | None = None
     initial_key: bytes = b""
     privacy: Privacy | None = None
@@ -121,6 +122,7 @@ class Welcome:
             local=self.local,
             batch_size=self.batch,
             compressor=self.compressor,
+            overlap=self.overlap,
         )
         if self.privacy is not None:
             method = with_noise(method, self.privacy.simulated(self.rounds))
@@ -138,7 +140,7 @@ class Welcome:
     def device_state(self) -> StateLayout:
         """The layout of the state that each device keeps between rounds."""
         has_script = isinstance(self.problem, External)
-        return StateLayout(self.estimator, self.local.optimizer, has_script)
+        return StateLayout(self.estimator, self.local.optimizer, has_script, self.overlap)
 
     def check_compatibility(self, attack: Attack | None) -> None:
         """Raise ConfigError if the settings conflict with each other, or with this attack."""
@@ -248,6 +250,7 @@ def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
         evaluation_every=experiment.evaluation.every or 1,
         protocol=PROTOCOL,
         audited=experiment.audit is not None,
+        overlap=experiment.devices.overlap,
         run_name=experiment.name,
         script_settings=experiment.script.text,
     )
@@ -284,6 +287,9 @@ def decode_welcome(
     check_protocol(device=PROTOCOL, server=message.protocol)
     _check_known_fields(message)
     _check_devices(message, joined)
+    if message.overlap and (message.audited or message.HasField("privacy")):
+        reason = "Welcome.overlap cannot be combined with audits or privacy"
+        raise MessageError(reason, key="Welcome.overlap")
     check_run_id(message.run_id)
     require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
 
@@ -313,6 +319,7 @@ def decode_welcome(
         initial_key=message.initial_key,
         token=message.token,
         audited=message.audited,
+        overlap=message.overlap,
         privacy=_decode_privacy(message) if message.HasField("privacy") else None,
         run_id=message.run_id,
         run_name=message.run_name,

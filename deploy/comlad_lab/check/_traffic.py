@@ -81,7 +81,12 @@ class _RecordedScript:
         model: Vector,
         buffers: Vector,
         global_model: Vector | None = None,
+        *,
+        overlaps: bool = False,
     ) -> None:
+        pass
+
+    def score(self, model: Vector, buffers: Vector) -> None:
         pass
 
     def result(self) -> ScriptResult:

@@ -18,6 +18,10 @@ round or the final model; see `_snapshots.py`.
 With error feedback, the model of a round is not the global one. The global model then follows as a
 third vector whenever the script is to evaluate it.
 
+With [devices] overlap, the global model of a round arrives only after the script has trained that
+round. If the script is to evaluate it, the device then sends "score" with that model, and the
+script answers with a "reply" that has all metrics of the round, and with a new "snapshot".
+
 Each round and the final model carry the current facts. A script that has trained with outdated
 facts sends "outdated" with a reason instead of its reply; see `_facts.py`.
 

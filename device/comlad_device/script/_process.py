@@ -170,6 +170,8 @@ class ScriptProcess:
         model: Array,
         buffers: Array,
         global_model: Array | None = None,
+        *,
+        overlaps: bool = False,
     ) -> None:
         """Send a round to the script, unless the script already has it."""
         self._check_in_loop()
@@ -177,17 +179,40 @@ class ScriptProcess:
         task = (round, base, self.snapshots.wanted_version)
         if self._task == task:
             return
+        if overlaps and self._task is not None:
+            self.result()  # the script may still be training a round that was predicted wrongly
         self._task = task
         self.has_answered = False
         self._result = None
         self._restore_state()
 
-        is_global = global_model is None
-        is_due = self._evaluates and round % self.evaluation_every == 0
+        is_global = global_model is None and not overlaps
+        is_due = self._is_evaluation_due(round) and not overlaps
         if global_model is None or not is_due:
             global_model = _NO_WEIGHTS
         vectors = (model, buffers, global_model)
         self._send_with_facts("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
+
+    def score(self, model: Array, buffers: Array) -> None:
+        """Let the script evaluate the global model of the round that it has trained, if due."""
+        assert self._task is not None
+        round, _, _ = self._task
+        result = self.result()
+        if not self._has_replied or not self._is_evaluation_due(round):
+            return
+
+        # The evaluation may change the script's state, so it is part of the round.
+        needs_snapshot = result.change is not None and bool(self.snapshots.signature)
+        self._send("score", model, buffers, metrics=result.metrics, needs_snapshot=needs_snapshot)
+        reply = self._receive()
+        if reply is None:
+            return
+        self._result = result._replace(metrics=reply.fields["metrics"])
+        if needs_snapshot and (snapshot := self._receive()) is not None:
+            self._result = self._result._replace(state=self.snapshots.received(snapshot.vectors))
+
+    def _is_evaluation_due(self, round: int) -> bool:
+        return self._evaluates and round % self.evaluation_every == 0
 
     def result(self) -> ScriptResult:
         """Wait for the script's reply; it is empty if the script has left.

@@ -13,6 +13,7 @@ from comlad.config import require
 from comlad.errors import ComladError
 from comlad.method import Failure, FailureReason
 from comlad.tensors import Array, Layout, views
+from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import FROZEN_LOGGER, Guards
@@ -225,6 +226,9 @@ class Run:
             raise StopIteration
 
         message = self._snapshots.next_task()
+        while message.event == "score":
+            self._score(message)
+            message = self._snapshots.next_task()
         self._facts.update(RunFacts(**message.fields["facts"]))
         weights, buffers, global_weights = message.vectors
         is_global = message.fields["is_global"]
@@ -248,6 +252,14 @@ class Run:
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
+
+    def _score(self, message: Message) -> None:
+        """Evaluate the global model of the round that the script has just trained."""
+        self._load(*message.vectors)
+        self._scores.put_back(message.fields["metrics"])
+        self._scores.evaluate(is_leader=self._site.is_leader)
+        self._site.send("reply", metrics=self._scores.take())
+        self._snapshots.is_due = message.fields["needs_snapshot"]
 
     def _load(self, weights: Array, buffers: Array) -> ModelTensors:
         """Copy flat vectors into the model, and return its tensors."""
@@ -325,6 +337,8 @@ class Run:
 
 class Round:
     """One round of a run. The model holds the global weights when the round begins.
+
+    With [devices] overlap, it holds those of the previous round plus this site's last update.
 
     Attributes:
         number: The round's index, starting at 0. A slow device may skip numbers, and numbers may

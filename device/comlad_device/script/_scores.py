@@ -96,6 +96,10 @@ class Scores:
         self._metrics = {}
         return metrics
 
+    def put_back(self, metrics: Mapping[str, float]) -> None:
+        """Undo `take`, so that further metrics join these."""
+        self._metrics = dict(metrics)
+
     def _add(self, numbers: dict[str, float]) -> None:
         """Add metrics; raises ValueError if the server would reject them."""
         merged = self._metrics | numbers
@@ -125,7 +129,7 @@ class Scores:
     def _warn_of_local(self, name: str) -> None:
         self._has_warned = True
         if self._global_checksums is None:
-            reason = "with this run's error feedback, the model includes this site's unsent changes"
+            reason = "with error feedback or overlap, the model includes this site's own changes"
         else:
             reason = "the script has changed the model since it received the global weights"
         logger.warning(
