@@ -155,6 +155,7 @@ _SPARSE: Table = {"bits_per_parameter!": [1.0, 2.0], "decay": [0.8], "downlink_b
 PRESETS: dict[str, Table] = {
     "fedavg": {},
     "diloco": {"bits": [1, 4, 8, 16, 32]},
+    "streaming-diloco": {"fragments": [2, 4], "bits": [4, 16, 32]},
     "sparseloco": _SPARSE,
     "robust-low-bandwidth": _SPARSE,
 }

@@ -25,6 +25,7 @@ from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, prepare
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates
 from comlad.runs import check_skipped_rounds
+from comlad_device._ahead import TrainedAhead
 from comlad_device._client import Client
 from comlad_device._diagnosis import Cause, Failure
 from comlad_device._downloads import FinalModelRequest
@@ -285,11 +286,15 @@ class _Client(Client):
     oracles: Oracles
 
     def _compute(
-        self, group: DeviceGroup, assignment: Assignment, before: DeviceStates
+        self,
+        group: DeviceGroup,
+        assignment: Assignment,
+        before: DeviceStates,
+        ahead: TrainedAhead | None = None,
     ) -> Computed:
         self.device.log(f"computes round {assignment.round}")
         self.slowdown = Slowdown(step_seconds=self.device.compute_s)
-        computed = super()._compute(group, assignment, before)
+        computed = super()._compute(group, assignment, before, ahead)
 
         model = self.script.trained_from if isinstance(self.script, _Script) else assignment.model
         for device, payload in zip(group.devices, computed.payloads, strict=True):

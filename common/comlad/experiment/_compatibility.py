@@ -12,17 +12,24 @@ from comlad.aggregation import Aggregation, UsesTrustedDevice
 from comlad.attacks import PoisonsData
 from comlad.audit import needs_commitments
 from comlad.coding import Coding, Cyclic, DecodableCoding
-from comlad.compression import Compressor, mask_scope, preserved_structure
+from comlad.compression import Compressor, RoundRobin, chain_stages, mask_scope, preserved_structure
 from comlad.coordinator import Devices
 from comlad.datasets import is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, Ef14, Estimator, RoSdhb, keeps_own_model
+from comlad.estimators import (
+    ESTIMATORS,
+    Ef14,
+    Estimator,
+    RoSdhb,
+    aggregates_messages,
+    keeps_own_model,
+)
 from comlad.method import Local, StateLayout
 from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
 from comlad.problems import PROBLEMS, External, Problem
 from comlad.rounds import AttackTarget, default_target
 from comlad.runs import Evaluation
-from comlad.steps import Step
+from comlad.steps import Step, StreamingSgd
 
 Runner = Literal["inprocess", "processes", "kubernetes"]
 
@@ -127,7 +134,16 @@ def _has_plain_server_momentum(setup: Setup) -> bool:
     """Return True if the server's momentum moves every coordinate in every round."""
     step = setup.step
     has_momentum = getattr(step, "momentum", 0) or getattr(step, "beta1", 0)
-    return bool(has_momentum)
+    return bool(has_momentum) and not isinstance(step, StreamingSgd)
+
+
+def _sends_fragments(setup: Setup) -> bool:
+    """Return True if each update covers only the next fragment of the model."""
+    sparsifier = chain_stages(setup.compressor)[0]
+    if not isinstance(sparsifier, RoundRobin):
+        return False
+    keeps_all = isinstance(sparsifier.keep, float) and sparsifier.keep >= 1
+    return not keeps_all
 
 
 _AUDIT = Condition("[audit]", lambda run: run.audited)
@@ -237,6 +253,18 @@ _ASYNCHRONOUS = Condition("[devices] max_staleness", lambda run: run.devices.max
 _OVERLAP = Condition("[devices] overlap", lambda run: run.devices.overlap)
 _GRACE = Condition("[devices] grace", lambda run: run.devices.grace)
 _SERVER_MOMENTUM = Condition("plain server momentum", _has_plain_server_momentum)
+_STREAMING_STEP = Condition(
+    '[step] kind = "streaming-sgd"', lambda run: isinstance(run.step, StreamingSgd)
+)
+_FRAGMENTS = Condition("round-robin compression", _sends_fragments)
+_SERVER_ESTIMATES = Condition(
+    "an estimator that keeps estimates on the server",
+    lambda run: not aggregates_messages(run.estimator),
+)
+_PREVIOUS_AGGREGATE = Condition(
+    "an aggregator that uses the previous aggregate",
+    lambda run: run.aggregator and run.aggregator.uses_previous,
+)
 _AUDITED_STATE = Condition(
     "[audit] with private device state, such as a momentum",
     lambda run: run.audited and needs_commitments(StateLayout(run.estimator, run.local.optimizer)),
@@ -386,6 +414,8 @@ _IMPOSSIBLE = {
         _ASYNCHRONOUS,
         _REDRAWN_ATTACKERS,
     ): "the cache would collect attacks from more than f devices; set devices.redraw = false",
+    (_STREAMING_STEP, _SERVER_ESTIMATES): "these estimates cover the whole model in every round; "
+    'set estimator = { kind = "ef14" }',
     (_OVERLAP, _ASYNCHRONOUS): "overlap relies on each update counting in exactly one round; "
     f"{_USE_SYNCHRONOUS}",
     (_OVERLAP, _DEVICE_SAMPLING): "a device does not know whether the next round will draw it; "
@@ -444,6 +474,8 @@ _NOT_IMPLEMENTED = {
     ): "the pods share one data volume and keep no privacy ledger; "
     f"{_USE_SIMULATED}, or let each data owner run comlad-device --ledger",
     (_OVERLAP, _AUDIT): f"audits recompute an update from its round's model; {_USE_NO_OVERLAP}",
+    (_STREAMING_STEP, _PREVIOUS_AGGREGATE): "that aggregate belongs to a different fragment; "
+    'set aggregator = { kind = "trimmed-mean" }',
     (_OVERLAP, _SHARED_SUBSETS): "a device must know its next task in advance; remove [coding]",
     (_DEVICE_SAMPLING, _DRACO): "decoding needs all devices; remove devices.per_round",
     (
@@ -483,6 +515,8 @@ _REQUIRED = {
         _ONE_FIXED_SUBSET,
     ): "weights are per device, so each device must keep a single subset; "
     'set problem.weights = "scaled"',
+    (_STREAMING_STEP, _FRAGMENTS): "it selects the fragment of each round; "
+    'set step.kind = "sgd", or use preset = "streaming-diloco"',
     (_OVERLAP, _ANY_TRAINING): "a single gradient is not a change of the model; "
     f"{_USE_NO_OVERLAP}, or set local.steps above 1",
     (_VERIFIED_SAMPLES, _SAMPLE_WEIGHTS): f"it limits the devices' weights; {_USE_WEIGHTS}",

@@ -28,6 +28,7 @@ from comlad.method import (
     RoundAggregator,
     ScriptUpdate,
     ServerOptimizer,
+    StreamingOptimizer,
     device_method,
     round_aggregator,
 )
@@ -36,6 +37,7 @@ from comlad.problems import Arrays, Objective, ScaledObjective
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import DeviceGroup, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
+from comlad.steps import StreamingSgd
 
 
 class PreparedRun(LoadedRun):
@@ -262,7 +264,10 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         overlap=experiment.devices.overlap,
     )
 
-    optimizer = ServerOptimizer(experiment.step)
+    step = experiment.step
+    optimizer = (
+        StreamingOptimizer(step) if isinstance(step, StreamingSgd) else ServerOptimizer(step)
+    )
     keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
     dense_aggregator = RoundAggregator(
         experiment.aggregator,

@@ -92,10 +92,6 @@ class DiLoCo:
     needs_optimizer: ClassVar[bool] = True
 
     def defaults(self, settings: UserSettings) -> Table:
-        step: Table = {"learning_rate": 0.7, "momentum": 0.9}
-        if settings.tables.get("step", {}).get("momentum") != 0:
-            step["nesterov"] = True
-
         estimator: Table
         compressor: Table
         if self.bits < 16:
@@ -105,8 +101,44 @@ class DiLoCo:
             estimator = {"kind": "plain"}
             compressor = {"kind": "identity", "dtype": _dtype(self.bits)}
 
-        method = {"estimator": estimator, "compressor": compressor, "step": step}
+        method = {"estimator": estimator, "compressor": compressor, "step": _outer_step(settings)}
         return _with_common_defaults(self, settings, method)
+
+
+@dataclass(frozen=True, slots=True)
+class StreamingDiLoCo:
+    """Streaming DiLoCo: DiLoCo with overlap, which sends one fragment of the model per round.
+
+    Douillard et al., arXiv 2501.18512. Requires [local] optimizer. The fragments take turns, so to
+    synchronize as often as diloco, divide its local steps by `fragments`, and multiply its rounds.
+    Unlike in the paper, a fragment is spread over all layers, and the delay is always one round.
+
+    Args:
+        fragments: The number of fragments, at least 2.
+        bits: Bits per value.
+        downlink_bits: Bits per value on the downlink (default: `bits`, and at least 8).
+    """
+
+    fragments: int = 4
+    bits: Bits = 32
+    downlink_bits: Bits | None = None
+
+    needs_optimizer: ClassVar[bool] = True
+
+    def defaults(self, settings: UserSettings) -> Table:
+        require(self.fragments >= 2, "fragments", self.fragments, "must be at least 2")
+        stages = [{"kind": "round-robin", "keep": 1 / self.fragments, "dtype": _dtype(self.bits)}]
+        if self.bits < 16:
+            stages.append({"kind": "chunk-quantization", "bits": self.bits})
+
+        method = {"estimator": {"kind": "ef14", "into": "model"}, "compressor": stages, "step": {}}
+        defaults = _with_common_defaults(self, settings, method)
+        if "delta" in defaults["downlink"]:  # unlike a delta, a fragment needs no indices
+            defaults["downlink"] = {"bits": 32}
+        return defaults | {
+            "devices": {"overlap": True},
+            "step": {"kind": "streaming-sgd", **_outer_step(settings)},
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,12 +219,15 @@ class RobustLowBandwidth:
         return _with_common_defaults(self, settings, method)
 
 
+_CompressingPreset = DiLoCo | StreamingDiLoCo | SparseLoCo | RobustLowBandwidth
+
 PRESETS: Registry[Preset] = Registry(
     "presets",
     Preset,
     {
         "fedavg": FedAvg,
         "diloco": DiLoCo,
+        "streaming-diloco": StreamingDiLoCo,
         "sparseloco": SparseLoCo,
         "robust-low-bandwidth": RobustLowBandwidth,
     },
@@ -235,7 +270,7 @@ def _fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[st
 
 
 def _with_common_defaults(
-    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, settings: UserSettings, method: Table
+    preset: _CompressingPreset, settings: UserSettings, method: Table
 ) -> Table:
     """Combine the tables of a preset's `method` with the defaults that these presets share."""
     aggregator: Table = {"kind": "mean"}
@@ -257,9 +292,7 @@ def _with_common_defaults(
     }
 
 
-def _downlink_defaults(
-    preset: DiLoCo | SparseLoCo | RobustLowBandwidth, settings: UserSettings, step: Table
-) -> Table:
+def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step: Table) -> Table:
     """Return the defaults of [downlink].
 
     `step` holds the defaults of [step]. It is empty if the user chose an optimizer other than SGD,
@@ -276,6 +309,14 @@ def _downlink_defaults(
     if bits == 32 and "keep" not in downlink:
         return {"delta": True}
     return {"bits": bits}
+
+
+def _outer_step(settings: UserSettings) -> Table:
+    """The keys of DiLoCo's server optimizer."""
+    step: Table = {"learning_rate": 0.7, "momentum": 0.9}
+    if settings.tables.get("step", {}).get("momentum") != 0:
+        step["nesterov"] = True
+    return step
 
 
 def _sgd_step(settings: UserSettings, step: Table) -> Table:

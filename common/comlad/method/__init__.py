@@ -47,6 +47,7 @@ from comlad.method._method import (
 from comlad.method._script_settings import ScriptSettings
 from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._start import OverlappedStart
+from comlad.method._streaming import StreamingOptimizer
 from comlad.method._tasks import Sampling, Steps, TaskBatch
 
 __all__ = [
@@ -81,6 +82,7 @@ __all__ = [
     "Skipped",
     "StateLayout",
     "Steps",
+    "StreamingOptimizer",
     "TaskBatch",
     "TrainedModel",
     "add_change",

@@ -9,7 +9,7 @@ from comlad.config import Registry
 from comlad.steps._fedopt import FedAdam, FedYogi
 from comlad.steps._local_optimizers import Optimizer
 from comlad.steps._protocol import DependsOnRounds, Step, StepState
-from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd
+from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
 
 __all__ = [
     "ENDED_SCHEDULE",
@@ -22,8 +22,17 @@ __all__ = [
     "Sgd",
     "Step",
     "StepState",
+    "StreamingSgd",
 ]
 
 STEPS: Registry[Step] = Registry(
-    "steps", Step, {"adam": Adam, "fedadam": FedAdam, "fedyogi": FedYogi, "sgd": Sgd}
+    "steps",
+    Step,
+    {
+        "adam": Adam,
+        "fedadam": FedAdam,
+        "fedyogi": FedYogi,
+        "sgd": Sgd,
+        "streaming-sgd": StreamingSgd,
+    },
 )

@@ -152,6 +152,16 @@ class Sgd(ScheduledStep):
 
 
 @dataclass(frozen=True, slots=True)
+class StreamingSgd(Sgd):
+    """SGD that updates one fragment of the model per round, as in Streaming DiLoCo.
+
+    Douillard et al., arXiv 2501.18512. The fragment is the set of coordinates that the compressor
+    `round-robin` keeps in a round. There, the step is that of `sgd`. All other coordinates of the
+    model and of the momentum stay unchanged, so the downlink needs to carry only the fragment.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class Adam(ScheduledStep):
     """Adam, or AdamW if weight decay is set, as in PyTorch.
 

@@ -61,6 +61,14 @@ SETTINGS = {
     "[devices] redraw": "devices.redraw=true",
     "[devices] per_round": "devices.per_round=5",
     "[devices] max_staleness": "devices.max_staleness=5",
+    "[devices] overlap": "devices.overlap=true local.steps=2",
+    "[devices] grace": "devices.grace=2",
+    "plain server momentum": "step.momentum=0.9",
+    '[step] kind = "streaming-sgd"': (
+        'step.kind=streaming-sgd compressor={kind="round-robin",keep=0.25} estimator.kind=ef14'
+    ),
+    "an estimator that keeps estimates on the server": "estimator.kind=ef21",
+    "an aggregator that uses the previous aggregate": "aggregator.kind=centered-clipping",
     "ef14": "estimator.kind=ef14",
     "rosdhb": "estimator.kind=rosdhb",
     "a mask that all devices share": (
@@ -95,6 +103,8 @@ def triggering(row: Conflict) -> dict[str, Any]:
     settings = SETTINGS[row.a.name].split()
     if row.kind == "required" and row.b.key == "coding":  # the default meets this requirement
         settings.append("coding.load=2")
+    if row.kind == "required" and row.a.key in ("devices.overlap", "step.kind"):
+        settings = settings[:1]  # the others meet the requirement
     if row.kind != "required":
         settings += SETTINGS[row.b.name].split()
         needs_own_data = _PROTECTED in settings or row.a.key == "devices.retired"

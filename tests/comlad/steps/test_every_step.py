@@ -16,6 +16,7 @@ STEPS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sgd", "learning_rate": 3e-7, "inverse_time": 0.01},
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "cosine": True},
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "nesterov": True, "warmup": 5},
+    {"kind": "streaming-sgd", "learning_rate": 0.1, "momentum": 0.9},
     {"kind": "adam", "learning_rate": 0.1, "milestones": [3, 7]},
     {"kind": "fedadam", "learning_rate": 0.1, "warmup": 2},
     {"kind": "fedyogi", "learning_rate": 0.1, "cosine": True},

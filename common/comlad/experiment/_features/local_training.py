@@ -11,7 +11,7 @@ from comlad.estimators import Ef14
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature
 from comlad.method import Method
-from comlad.steps import Sgd
+from comlad.steps import Sgd, StreamingSgd
 
 # These aggregators drop the outliers of each coordinate. Among sparse vectors, most values of a
 # coordinate are zero, so every nonzero value is an outlier.
@@ -72,7 +72,8 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
         )
     if not sends_model_changes(experiment):
         return
-    if isinstance(step, Sgd) and step.momentum and (has_mask or is_top_k):
+    is_streaming = isinstance(step, StreamingSgd)
+    if isinstance(step, Sgd) and step.momentum and not is_streaming and (has_mask or is_top_k):
         yield (
             f"[step] momentum = {step.momentum} multiplies the learning rate by "
             f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "

@@ -1,0 +1,133 @@
+"""Runs with [devices] overlap follow its rule in both engines."""
+
+import asyncio
+import json
+import threading
+from pathlib import Path
+from typing import Any
+
+import overlap_script
+import pytest
+from cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
+from overlap_script import change_of
+from parity import compare_engines
+
+import comlad
+from comlad.experiment import prepare, read_experiment
+from comlad_device import _client, _pending_reply
+
+pytestmark = pytest.mark.integration
+
+ROUNDS = 5
+_ADAMW = {"steps": 3, "optimizer": {"kind": "adamw", "learning_rate": 0.01}}
+_BUILT_IN = {
+    "rounds": ROUNDS,
+    "devices": {"count": 4, "byzantine": 1, "overlap": True},
+    "problem": {"kind": "softmax-regression"},
+    "attack": {"kind": "sign-flip"},
+    "preset": "fedavg",
+    "local": {"steps": 3, "learning_rate": 0.1},
+}
+_TOP_K = {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 0.1}}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    comlad.save_initial(overlap_script.new_model(), "initial.safetensors")
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"attack": {"kind": "label-flip"}},
+        {"attack": {"kind": "alie"}, **_TOP_K},
+        pytest.param(
+            {"preset": "streaming-diloco", "local": _ADAMW, "attack": {"kind": "ipm"}},
+            marks=pytest.mark.torch,
+        ),
+    ],
+)
+def test_built_in_training_agrees_in_both_engines(tables: dict[str, Any], tmp_path: Path) -> None:
+    compare_engines(prepare(read_experiment(_BUILT_IN | tables)), tmp_path, per_process=2)
+
+
+def test_devices_train_while_their_reply_is_in_transit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No reply leaves before its process has begun the next round, and no round trains twice."""
+    has_begun = {round: threading.Event() for round in range(1, ROUNDS)}
+    used_results = []
+    train_ahead = _client.train_ahead
+    device_messages = _client.device_messages
+    send = _pending_reply.PendingReply._send
+
+    def announce(group: Any, assignment: Any, states: Any) -> Any:
+        has_begun[assignment.round].set()
+        return train_ahead(group, assignment, states)
+
+    def note(group: Any, assignment: Any, states: Any, trained: Any) -> Any:
+        used_results.append(trained is not None)
+        return device_messages(group, assignment, states, trained)
+
+    async def send_late(reply: Any, *arguments: Any) -> None:
+        event = has_begun.get(reply._reply.assignment.round + 1)
+        assert event is None or await asyncio.to_thread(event.wait, PATIENCE_S)
+        await send(reply, *arguments)
+
+    monkeypatch.setattr(_client, "train_ahead", announce)
+    monkeypatch.setattr(_client, "device_messages", note)
+    monkeypatch.setattr(_pending_reply.PendingReply, "_send", send_late)
+    tables = _BUILT_IN | {"devices": {"count": 2, "overlap": True}}
+    compare_engines(prepare(read_experiment(tables)), tmp_path, per_process=2)
+
+    assert used_results == [False, True, True, True, True]
+
+
+def run_scripts(engine: str, *arguments: str, **devices: Any) -> list[dict[str, Any]]:
+    """Run two scripts into the directory `engine`, and return their logs."""
+    command = ["python", overlap_script.__file__, *arguments]
+    tables = {
+        "name": "overlap",
+        "rounds": ROUNDS,
+        "preset": "fedavg",
+        "devices": {"count": 2, "command": command, "overlap": True, **devices},
+        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "evaluation": {"every": 1, "maximize": "site_weight"},
+    }
+    file = write_experiment_file(Path.cwd(), tables)
+    done = run_comlad("run", file, "--engine", engine, "--out", engine)
+    assert Path(engine, "summary.json").exists(), done.stderr
+    return [json.loads(Path(f"site-{device}.json").read_text()) for device in range(2)]
+
+
+@pytest.mark.long
+def test_scripts_start_from_their_own_update_and_score_the_global_model() -> None:
+    logs = run_scripts("processes", "skip", quorum=1)
+
+    assert run_scripts("inprocess", "skip", quorum=1) == logs
+    networked, simulated = summary_in(Path("processes")), summary_in(Path("inprocess"))
+    assert networked["model_sha256"] == simulated["model_sha256"]
+    assert networked["bytes"]["up"]["message"] == simulated["bytes"]["up"]["message"]
+    models = [0.0, 1.5, 2.25, 2.5, 2.6875, 2.78125]  # round 2 has only the update of device 0
+    for device, log in enumerate(logs):
+        expected = [0.0] + [models[t] + change_of(device, t) for t in range(ROUNDS - 1)]
+        if device == 1:
+            expected[3] = models[3]  # it has no message in transit
+        assert list(log["starts"].values()) == expected
+    assert [log["rounds"] for log in logs] == [[0, 1, 2, 3, 4], [0, 1, 3, 4]]
+    assert [log["evaluations"] for log in logs] == [6, 5]
+
+    lines = Path("processes/rounds.jsonl").read_text().splitlines()
+    sites = [json.loads(line)["sites"] for line in lines]
+    assert [metrics["weight"] for metrics in sites] == models[:-1]
+    assert all(metrics.keys() == {"weight", "local/start"} for metrics in sites)
+    assert networked["best"]["value"] == models[-1]
+
+
+@pytest.mark.long
+def test_the_last_update_counts_although_its_script_has_left() -> None:
+    run_scripts("processes", "leave")
+
+    assert summary_in(Path("processes"))["accepted"] == 2 * ROUNDS
