@@ -482,6 +482,8 @@ class Client:
 
         if not self._has_loaded_states:
             self._load_states(welcome)
+        if self._files is not None:
+            group = replace(group, store=self._files.store)
         if self.reports:
             group = _with_evaluator(group, welcome, own_data)
 

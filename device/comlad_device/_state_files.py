@@ -2,7 +2,8 @@
 
 Each vector is written once, to its own file. `history.json` lists the files of each state. It is
 replaced after those files are complete, and before the reply is sent. Large vectors are then
-memory-mapped, so the states of earlier rounds use no memory.
+memory-mapped, so the states of earlier rounds use no memory. A lazy vector is written block by
+block, so it is never in memory as a whole.
 
 The state of a script outlives its run, because the run may be extended. Each new run therefore
 deletes the oldest states of earlier runs once they take too much space.
@@ -27,6 +28,7 @@ from comlad.audit import needs_commitments
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.files import open_synced, replacing
+from comlad.lazy import LazyVector
 from comlad.process.portability import lock
 from comlad.rounds import DeviceState, DeviceStates, StateHistory
 from comlad.wire import Welcome
@@ -128,6 +130,13 @@ class StateFiles:
             if not name.endswith(f"-{_checksum(vector)}.npy"):
                 raise ValueError(f"{name} does not match its checksum")
 
+    def store(self, vector: LazyVector) -> NDArray[Any]:
+        """Compute a large vector into a file, and map it. If that fails, it stays in memory."""
+        if len(vector) * vector.dtype.itemsize > _MAPPED_BYTES:
+            with suppress(OSError):  # `save` tries again, and warns
+                return self._read(self._write_blocks(vector))
+        return vector.to_array()
+
     def stored(self, before: DeviceStates, after: DeviceStates) -> DeviceStates:
         """Write the states that a round changed, and return `after` with the saved vectors.
 
@@ -206,6 +215,22 @@ class StateFiles:
                 np.save(file, vector, allow_pickle=False)
         return name
 
+    def _write_blocks(self, vector: LazyVector) -> str:
+        """Write the same file as `_write`. If this fails, `save` deletes the draft."""
+        stem = os.urandom(16).hex()
+        draft = self.directory / f"{stem}.draft"
+        header = {"descr": vector.dtype.str, "fortran_order": False, "shape": (len(vector),)}
+        checksum = 0
+        with open_synced(draft) as file:
+            np.lib.format.write_array_header_1_0(file, header)
+            for _, values in vector.blocks():
+                file.write(values.data)
+                checksum = zlib.crc32(values.data, checksum)
+
+        name = f"{stem}-{checksum:08x}.npy"
+        draft.replace(self.directory / name)
+        return name
+
     def _read(self, name: str) -> NDArray[Any]:
         if name not in self._vectors:
             path = self.directory / name
@@ -217,7 +242,10 @@ class StateFiles:
 
 
 def _checksum(vector: NDArray[Any]) -> str:
-    return f"{zlib.crc32(np.ascontiguousarray(vector).data):08x}"
+    checksum = 0
+    for _, values in LazyVector.of(np.atleast_1d(vector)).blocks():
+        checksum = zlib.crc32(np.ascontiguousarray(values).data, checksum)
+    return f"{checksum:08x}"
 
 
 def _size_of(directory: Path) -> int:

@@ -336,6 +336,7 @@ class _Script(ScriptProcess):
         self.trained_from = np.zeros(dimension)
         self.state_before = INITIAL_STATE  # of the latest round
         self.state = INITIAL_STATE
+        self._channel = None
         self._welcome = None
         self._seen_facts = {}
         self._task = None

@@ -19,6 +19,7 @@ from comlad.compression._chain import (
 )
 from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import Identity, Natural
+from comlad.compression._lazy import compressor_input, lazy_decoded
 from comlad.compression._protocol import (
     NO_ATTACHMENTS,
     SAMPLES_BYTES,
@@ -67,9 +68,11 @@ __all__ = [
     "chain_compressors",
     "chain_stages",
     "compress_all",
+    "compressor_input",
     "decode_indices",
     "encode_indices",
     "keep_for_bits",
+    "lazy_decoded",
     "mask_for",
     "mask_scope",
     "matches_its_bytes",

@@ -199,7 +199,7 @@ def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[
         end = min(start + block_size, full_chunks_end)
         yield start, vector[start:end].reshape(-1, chunk)
     if full_chunks_end < len(vector):
-        yield full_chunks_end, vector[None, full_chunks_end:]
+        yield full_chunks_end, vector[full_chunks_end:].reshape(1, -1)
 
 
 def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:

@@ -5,6 +5,12 @@ in `_protocol.py` first: it describes one round on the device and on the server.
 """
 
 from comlad.config import Registry
+from comlad.estimators._blockwise import (
+    lazy_commit,
+    lazy_residual,
+    lazy_start_model,
+    supports_blocks,
+)
 from comlad.estimators._error_feedback import (
     ByzDm21,
     ByzVrDm21,
@@ -55,8 +61,12 @@ __all__ = [
     "aggregates_messages",
     "fingerprint",
     "keeps_own_model",
+    "lazy_commit",
+    "lazy_residual",
+    "lazy_start_model",
     "learns_from_messages",
     "sends_gradients",
+    "supports_blocks",
 ]
 
 ESTIMATORS: Registry[Estimator] = Registry(

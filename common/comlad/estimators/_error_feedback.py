@@ -94,6 +94,8 @@ class Ef21(ErrorFeedbackEstimator):
 
     start: Start = "cold"
 
+    blockwise: ClassVar[bool] = True
+
 
 @dataclass(frozen=True, slots=True)
 class Ef21Sgdm(ErrorFeedbackMomentum):
@@ -204,6 +206,7 @@ class Ef14(Estimator, Validated):
     into: Literal["update", "model"] = "update"
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
+    blockwise: ClassVar[bool] = True
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         bounds.require_contractive()

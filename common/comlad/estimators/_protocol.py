@@ -178,6 +178,10 @@ class Estimator:
     # If true, `reconstruct` uses the previous aggregate. The state of a device that has missed a
     # step is then useless, and is dropped.
     uses_previous: ClassVar[bool] = False
+    # If true, a script's device may call `start_model`, `residual` and `commit` on blocks of its
+    # vectors. They must then treat each coordinate independently, only `commit` may change the
+    # state, and `update` must not be overridden. Subclasses do not inherit this promise.
+    blockwise: ClassVar[bool] = False
 
     @property
     def full_round_probability(self) -> float:

@@ -54,6 +54,8 @@ class Plain(Estimator):
 
     biased: bool = False
 
+    blockwise: ClassVar[bool] = True
+
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
             bounds.require_unbiased(_NEEDS_ERROR_FEEDBACK)
@@ -117,6 +119,7 @@ class RoSdhb(Estimator, Validated):
     momentum: MomentumFactor = 0.9
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=0)
+    blockwise: ClassVar[bool] = True
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         advice = 'use random-sparsification with index = "common"'
@@ -153,6 +156,7 @@ class Diana(Estimator, Validated):
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=1)
     replicated: ClassVar[tuple[str, ...]] = (_SHIFT,)
+    blockwise: ClassVar[bool] = True
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         delta = bounds.require_delta("diana")

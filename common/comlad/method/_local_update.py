@@ -5,6 +5,7 @@ regardless of the other devices in the batch. x_t is the global model in round t
 devices and of data subsets, and K is the number of local steps.
 """
 
+import zlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,7 +27,10 @@ from comlad.estimators import (
     StateVectors,
     Vector,
     keeps_own_model,
+    lazy_start_model,
+    supports_blocks,
 )
+from comlad.lazy import LazyVector
 from comlad.method._extras import ExtraFields
 from comlad.method._failure import Failure
 from comlad.method._local_steps import Local, LocalTraining, map_rows
@@ -293,7 +297,11 @@ class TrainedModel(NamedTuple):
 
 
 class Script(Protocol):
-    """A training script that runs concurrently with the caller."""
+    """A training script that runs concurrently with the caller.
+
+    `initial` and the `change` of a result may lie in memory that the script shares. They are valid
+    only until the script receives its next model.
+    """
 
     initial: Vector | None  # the weights with which it has joined; None after its first round
     wants_best: bool  # true from the end of `finish` until `send_best`, if it has asked for that
@@ -310,7 +318,7 @@ class Script(Protocol):
         self,
         round: int,
         base: bytes,
-        model: Vector,
+        model: LazyVector,
         buffers: Vector,
         global_model: Vector | None = None,
         *,
@@ -373,44 +381,58 @@ class ScriptUpdate(LocalUpdate):
         scripts = [self.scripts[device] for device in device_ids]
 
         # Start all scripts before waiting for any, so that they train concurrently.
-        updates = [self._start(batch, row, state) for row, state in enumerate(states)]
-        for script, update in zip(scripts, updates, strict=True):
-            if batch.starts is not None:
+        tasks = [batch.of_device(row) for row in range(len(states))]
+        overlaps = batch.starts is not None
+        start_models = [
+            self._start(task, state, overlaps=overlaps)
+            for task, state in zip(tasks, states, strict=True)
+        ]
+
+        updates = []
+        for script, task, start_model in zip(scripts, tasks, start_models, strict=True):
+            if overlaps:
                 script.score(batch.model, batch.buffers)
-            result = script.result()
-            if result.change is not None:
-                update.gradient += result.change
-                update.buffers = result.buffers
+            updates.append(self._update(task.model, start_model, script.result()))
         return updates, [script.result().state for script in scripts]
 
     def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
         for row, state in enumerate(states):
-            self._start(batch, row, state)
+            self._start(batch.of_device(row), state, overlaps=batch.starts is not None)
         return True
 
-    def _start(self, batch: TaskBatch, row: int, state: StateVectors) -> LocalGradient:
-        """Start a device's script, and return its update without the script's change."""
-        task = batch.of_device(row)
+    def _start(self, task: TaskBatch, state: StateVectors, *, overlaps: bool) -> LazyVector:
+        """Start the script of one device's task, and return the model from which it trains."""
         script = self.scripts[int(task.subsets[0, 0])]
-        base_hash = sha256(np.ascontiguousarray(task.model).data)
-        base_hash.update(task.buffers.tobytes())
-        base_hash.update(task.extras.data)
-
-        start_model = self.estimator.start_model(task.model, state)
-        is_own_model = keeps_own_model(self.estimator) or (start_model != task.model).any()
+        start_model = lazy_start_model(self.estimator, task.model, state)
+        is_own_model = keeps_own_model(self.estimator) or any(
+            (values != task.model[block]).any() for block, values in start_model.blocks()
+        )
         script.continue_from(state)
         script.start(
             task.round,
-            base_hash.digest(),
+            _digest_of(task),
             start_model,
             task.buffers,
             global_model=task.model if is_own_model else None,
-            overlaps=batch.starts is not None,
+            overlaps=overlaps,
         )
-        # With z = `start_model`, the update x_t − y is (x_t − z) + (z − y). The script's change is
-        # the second term.
-        offset = np.subtract(task.model, start_model, out=start_model)
-        return LocalGradient(task.model, offset)
+        return start_model
+
+    def _update(
+        self, model: Vector, start_model: LazyVector, result: ScriptResult
+    ) -> LocalGradient:
+        """The update x_t − y. It is a lazy vector if the estimator supports blocks."""
+
+        def compute(block: slice) -> Vector:
+            # With z = `start_model`, the update is (x_t − z) + (z − y).
+            values: Vector = model[block] - start_model[block]
+            if result.change is not None:
+                values += result.change[block]
+            return values
+
+        update = LazyVector(len(model), model.dtype, compute)
+        vector = cast("Vector", update) if supports_blocks(self.estimator) else update.to_array()
+        return LocalGradient(model, vector, buffers=result.buffers)
 
     def lacks_state(self, device: int, state: StateVectors) -> bool:
         return self.scripts[device].lacks_state(state)
@@ -436,6 +458,16 @@ class ScriptUpdate(LocalUpdate):
             _with_sample_count(self.scripts[device].result(), payload)
             for device, payload in zip(devices, payloads, strict=False)
         ]
+
+
+def _digest_of(task: TaskBatch) -> bytes:
+    """Identify the model, the buffers and the extras from which a script trains."""
+    # The digest only recognizes a repeated round. A SHA-256 of the model would take almost half of
+    # a site's CPU time.
+    digest = sha256(zlib.crc32(np.ascontiguousarray(task.model).data).to_bytes(4))
+    digest.update(task.buffers.tobytes())
+    digest.update(task.extras.data)
+    return digest.digest()
 
 
 def _no_states(count: int) -> Sequence[StateVectors]:

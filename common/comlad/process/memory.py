@@ -75,6 +75,11 @@ def recycled(length: int, dtype: DTypeLike) -> NDArray[Any]:
     return _take_block(size).lend(length, dtype)
 
 
+def empty_pool() -> None:
+    """Return the memory of the freed vectors to the system."""
+    _free_blocks.clear()
+
+
 def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
     """Copy a vector and replace its values at some indices. A large copy is read-only.
 

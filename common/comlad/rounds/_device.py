@@ -3,6 +3,9 @@
 `run_devices` is the only implementation. Honest devices, attackers, the auditor, and omniscient
 attackers that simulate honest devices all call it. An attack enters through an `Interceptor`.
 
+The update of a script is a `LazyVector`, and so are the vectors that are derived from it. Attacks
+see arrays instead.
+
 A slot is the position of a device in its process's group.
 """
 
@@ -14,15 +17,23 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.random import Generator
 
-from comlad.compression import Draws, Payload, compress_all
-from comlad.estimators import LocalGradient, StateVectors, Vector, learns_from_messages
+from comlad.compression import Draws, Payload, compress_all, compressor_input, lazy_decoded
+from comlad.estimators import (
+    LocalGradient,
+    StateVectors,
+    Vector,
+    lazy_commit,
+    lazy_residual,
+    learns_from_messages,
+)
+from comlad.lazy import LazyVector
 from comlad.method import DeviceMethod, LocalResult, LocalUpdate, Steps, TaskBatch
 from comlad.rng import Purpose, device_generator, generator_resetter
 from comlad.rounds._plan import Assignment
 from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
-Message = Vector | Payload | None
+Message = Vector | LazyVector | Payload | None
 Payloads = list[Payload | None]  # by slot; None if a device sends no reply
 _READY_TO_SEND = (Payload, type(None))  # the types of the messages that need no compression
 
@@ -55,13 +66,15 @@ _HONEST = Interceptor()
 class DeviceGroup:
     """The devices of one process, with their ids and random keys by slot.
 
-    `attacker` creates the interceptor of a round, given the states before it.
+    `attacker` creates the interceptor of a round, given the states before it. `store` turns a
+    lazy vector of a new state into an array, which may map a file.
     """
 
     method: DeviceMethod
     devices: tuple[int, ...]
     keys: tuple[bytes, ...]
     attacker: Callable[["DeviceGroup", Assignment, DeviceStates], Interceptor] = lambda *_: _HONEST
+    store: Callable[[LazyVector], Vector] = LazyVector.to_array
 
     def select_slots(self, slots: Sequence[int] | None) -> "DeviceGroup":
         """The group of the devices in some slots; None selects all."""
@@ -105,7 +118,8 @@ class DeviceGroup:
         for compressor in self.method.possible_compressors:
             slots = [slot for slot in vector_slots if compressors[slot] is compressor]
             draws = self.draws(assignment, slots)
-            compressed = compress_all(compressor, [payloads[slot] for slot in slots], draws)
+            vectors = [compressor_input(compressor, payloads[slot]) for slot in slots]
+            compressed = compress_all(compressor, vectors, draws)
             for slot, payload in zip(slots, compressed, strict=True):
                 payloads[slot] = payload
         return payloads
@@ -126,6 +140,7 @@ class DeviceRound(NamedTuple):
     payloads: Payloads
     pending: Sequence[StateVectors]  # the estimator states before they account for the message
     optimizer_states: Sequence[StateVectors]  # after the local steps
+    store: Callable[[LazyVector], Vector]  # as in `DeviceGroup`
 
     def state_after(self, slot: int, payload: Payload | None) -> StateVectors:
         """A device's state after it has sent this payload."""
@@ -135,16 +150,25 @@ class DeviceRound(NamedTuple):
             local = self.method.local
             start_state = self.method.start.state_after(local, self.batch, slot, payload, state)
         if payload is not None and learns_from_messages(self.method.estimator):
-            decoded = np.empty(self.method.width, self.method.dtype)  # as the server will see it
-            payload.write_to(decoded)
-            residual = self.residuals[slot]
-            # An attack may have supplied a finished payload, which has no uncompressed vector.
-            uncompressed = residual if isinstance(residual, np.ndarray) else decoded
-            state = self.method.estimator.commit(uncompressed, decoded, state)
+            state = self._commit(self.residuals[slot], payload, state)
         optimizer_state = self.optimizer_states[slot]
         if not optimizer_state and not start_state:
             return state
         return {**state, **optimizer_state, **start_state}
+
+    def _commit(self, residual: Message, payload: Payload, state: StateVectors) -> StateVectors:
+        """The estimator's state once it accounts for the message as the server will decode it."""
+        method = self.method
+        if isinstance(residual, LazyVector):
+            blockwise = lazy_decoded(payload, method.width, method.dtype)
+            vectors = lazy_commit(method.estimator, residual, blockwise, state)
+            return {name: self.store(vector) for name, vector in vectors.items()}
+
+        decoded = np.empty(method.width, method.dtype)
+        payload.write_to(decoded)
+        # An attack may have supplied a finished payload, which has no uncompressed vector.
+        uncompressed = residual if isinstance(residual, np.ndarray) else decoded
+        return method.estimator.commit(uncompressed, decoded, state)
 
 
 # Gradients overflow if the model diverges. The server rejects payloads that are not finite.
@@ -177,13 +201,17 @@ def run_devices(
     updates = []
     pending = []
     for gradient, state in zip(gradients, states, strict=True):
+        if interceptor is not _HONEST and isinstance(gradient.gradient, LazyVector):
+            gradient.gradient = gradient.gradient.to_array()
         update, new_state = estimator.update(gradient, state)
         updates.append(update)
         pending.append(new_state)
 
     residuals = list(interceptor.updates(updates))
     for slot, message in enumerate(residuals):
-        if not isinstance(message, _READY_TO_SEND):
+        if isinstance(message, LazyVector):
+            residuals[slot] = lazy_residual(estimator, message, pending[slot])
+        elif not isinstance(message, _READY_TO_SEND):
             residuals[slot], pending[slot] = estimator.residual(message, pending[slot])
 
     return DeviceRound(
@@ -194,6 +222,7 @@ def run_devices(
         payloads=group.compress(assignment, residuals),
         pending=pending,
         optimizer_states=optimizer_states,
+        store=group.store,
     )
 
 

@@ -1,5 +1,6 @@
 """Validate and decode the messages after Welcome, and keep a device's copy of the model."""
 
+import weakref
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -7,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.blocks import blocks
 from comlad.compression import Buffer, Payload, decode_indices, mask_for, mask_scope
 from comlad.errors import MessageError
 from comlad.method import (
@@ -17,12 +19,11 @@ from comlad.method import (
     ExtraFields,
     Extras,
     SentModel,
-    add_change,
     model_checksum,
     split_keys,
 )
 from comlad.problems import NO_BUFFERS, Objective
-from comlad.process.memory import patched
+from comlad.process.memory import empty_pool, patched
 from comlad.rng import keyed_generator
 from comlad.rounds import Assignment, LastAccepted, read_buffers
 from comlad.v1 import training_pb2 as pb
@@ -293,6 +294,7 @@ class RoundDecoder:
         if field == "model_updates":
             if self._copy is None:
                 raise _invalid(field, "requires Ready.model_id, which this device did not send")
+            self._previous = None  # lets the copy reuse the previous model's memory
             return self._copy.updated(message.model_updates, views)
         data = views.of(getattr(message, field))
         dtype = _TYPES[field.removeprefix("model_")]
@@ -355,6 +357,9 @@ class ModelCopy:
     If Welcome contains the seed of the initial model, the device computes that model itself from
     `objective`. Otherwise the copy starts as `script_weights`, the weights of a training script,
     which avoids the first download if they equal the server's initial model.
+
+    The copy lends its model to each round as a read-only view. Updates are added in place if that
+    view is no longer in use, and otherwise to a duplicate, so a lent model never changes.
     """
 
     def __init__(
@@ -363,41 +368,66 @@ class ModelCopy:
         self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
         self._compressor = welcome.compressor
         self._dimension = welcome.dimension
-        self._model = script_weights
+        self._model = None if script_weights is None else script_weights.copy()
+        self._owns_model = script_weights is not None  # false if others may refer to its memory
+        self._lent: weakref.ref[_Model] | None = None  # the view that `updated` returned last
         if welcome.initial_key:
             # A custom `initial` may need the server's data. In that case the server sends x_0.
             with suppress(Exception):
                 initial = objective.initial(keyed_generator(welcome.initial_key))
                 self._model = initial.astype(objective.dtype, copy=False)
+                self._owns_model = False
         self.id = 0 if self._model is None else SentModel.initial(self._model).id  # for Ready
 
     def keep(self, model: _Model, message: pb.Round) -> None:
         """Replace the copy with the model of a valid Round."""
-        self._model = model
+        if model is not self._lent_model():
+            self._model = model
+            self._owns_model = False
         self.id = message.model_id
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates, views: Views = NO_VIEWS) -> _Model:
         """Return the model after the updates in `message`. Call `keep` to store it.
 
+        Until then, the copy has no id. After an error, the device therefore gets the whole model.
+
         Raises:
             ModelMismatchError: The result does not have the server's checksum.
             MessageError: The updates are malformed, or apply to a different model.
         """
-        model = self._model
         base = message.base_id
-        if model is None or base != self.id:
+        if self._model is None or not self.id or base != self.id:
             reason = f"the updates apply to model {base:x}, but the device has {self.id:x}"
             raise MessageError(reason, key="base_id", code="mismatch")
         if len(message.updates) > MAX_UPDATES:
             reason = f"expected at most {MAX_UPDATES} model updates, but got {len(message.updates)}"
             raise MessageError(reason, key="updates", code="wrong-size")
 
+        self.id = 0
+        model = self._writable_model()
         for update in message.updates:
-            model = add_change(model, self._read(update, views))
+            _add_in_place(model, self._read(update, views))
         if message.HasField("crc32"):
             self._verify(model, message.crc32)
-        return model
+
+        # Because of the memoryview, slices of the view refer to the view, and keep it alive.
+        view = np.frombuffer(model.data.toreadonly(), model.dtype)
+        self._lent = weakref.ref(view)
+        return view
+
+    def _lent_model(self) -> _Model | None:
+        return None if self._lent is None else self._lent()
+
+    def _writable_model(self) -> _Model:
+        """The model, in memory that nothing else refers to."""
+        assert self._model is not None
+        if not self._owns_model or self._lent_model() is not None:
+            self._model = self._model.copy()
+        if not self._owns_model:
+            empty_pool()  # the memory of a downloaded model is rarely needed again
+        self._owns_model = True
+        return self._model
 
     def _verify(self, model: _Model, expected: int) -> None:
         """Discard the copy and raise ModelMismatchError unless the model has this checksum."""
@@ -431,6 +461,13 @@ class ModelCopy:
         if not np.isfinite(change.values).all():
             raise MessageError("a model update is not finite", key="values", code="not-finite")
         return change
+
+
+def _add_in_place(model: _Model, change: Payload) -> None:
+    """Compute the same bits as `add_change`, with which the server updates its copy."""
+    for block in blocks(len(change.values)):
+        coordinates = block if change.indices is None else change.indices[block]
+        model[coordinates] += change.values[block]
 
 
 def _invalid(field: str, problem: str) -> MessageError:

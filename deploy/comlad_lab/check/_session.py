@@ -12,6 +12,7 @@ from typing import IO, NamedTuple, cast
 
 from comlad.estimators import StateVectors
 from comlad.experiment import PreparedRun
+from comlad.lazy import LazyVector
 from comlad.method import ScriptResult, ScriptUpdate
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
@@ -89,11 +90,13 @@ class InspectedScript(ScriptProcess):
     def train(self, task: RoundInput, state: StateVectors) -> ScriptResult:
         """Run one round from the script's saved `state`; raises ScriptError if the script fails."""
         self.continue_from(state)
-        self.start(task.number, b"", task.weights, task.buffers)
+        self.start(task.number, b"", LazyVector.of(task.weights), task.buffers)
         result = self.result()
         if self.failure.done():
             raise ScriptError(self.failure.result())
-        return result
+        if result.change is None:
+            return result
+        return result._replace(change=result.change.copy())  # the next round overwrites it
 
     def _receive(self) -> Message | None:
         message = super()._receive()

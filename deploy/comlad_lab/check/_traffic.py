@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 from comlad.datasets import weights_by_samples
 from comlad.estimators import StateVectors, Vector
 from comlad.experiment import PRESETS, prepare, read_experiment
+from comlad.lazy import LazyVector
 from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
 from comlad.session import Simulation
 from comlad_lab.check._setup import Setup, Tables
@@ -78,7 +79,7 @@ class _RecordedScript:
         self,
         round: int,
         base: bytes,
-        model: Vector,
+        model: LazyVector,
         buffers: Vector,
         global_model: Vector | None = None,
         *,

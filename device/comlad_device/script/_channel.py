@@ -4,6 +4,7 @@ Each message is a JSON header with an event name and fields, followed by any vec
 exchange these messages, in order:
 
     script   join      the arguments of `comlad.join`
+    device   share     the descriptor of the shared vector, on Linux
     device   welcome   the layout of the model, and the facts about the run
     script   ready     the model matches the layout; its own weights; whether it evaluates
     device   round     the model and the buffers               (these two repeat)
@@ -11,6 +12,11 @@ exchange these messages, in order:
     device   final     the final model and buffers
     script   reply     metrics of the final model; whether it wants the best model
     device   best      the best model and buffers, if wanted; "no-best" if there is none
+
+The *shared vector* has the size of the model, and lies in memory that both processes map. It
+carries the first vector of the messages above without a copy, and belongs to the side that received
+such a message last. The device writes a round's model into it, and the script replaces that model
+with its change. Without a shared vector, these vectors travel over the channel like all others.
 
 A script with state sends a "snapshot" after each update. The device may send "restore" before a
 round or the final model; see `_snapshots.py`.
@@ -42,6 +48,7 @@ from urllib.parse import quote
 import numpy as np
 
 from comlad.tensors import Array
+from comlad_device.script._shared import create_file, map_vector, receive_file, send_file
 
 # The environment variable that tells a script where to connect: the result of `listen`.
 INVITATION = "COMLAD_CHANNEL"
@@ -57,10 +64,15 @@ class Message(NamedTuple):
 
 
 class ScriptChannel:
-    """One end of the channel. Sending and receiving raise OSError or EOFError once it is closed."""
+    """One end of the channel. Sending and receiving raise OSError or EOFError once it is closed.
+
+    Attributes:
+        shared: The shared vector; None until `share` has succeeded at either end.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+        self.shared: Array | None = None
 
     @classmethod
     def connect(cls, invitation: str) -> "ScriptChannel":
@@ -71,25 +83,59 @@ class ScriptChannel:
             address = tuple(address)
         return cls(Client(address, authkey=bytes.fromhex(key)))
 
+    def share(self, length: int, dtype: str) -> None:
+        """Create the shared vector, filled with zeros, if the system supports it."""
+        descriptor = create_file(length * np.dtype(dtype).itemsize)
+        if descriptor is None:
+            return
+        try:
+            self.shared = map_vector(descriptor, dtype)
+            self.send("share", dtype=dtype)
+            send_file(self._connection, descriptor)
+        finally:
+            os.close(descriptor)
+
     def send(self, event: str, *vectors: Array, **fields: Any) -> None:
         """Send one-dimensional `vectors`, and `fields` that JSON can encode."""
-        sizes = [(vector.dtype.name, len(vector)) for vector in vectors]
+        sizes = [
+            None if vector is self.shared else (vector.dtype.name, len(vector))
+            for vector in vectors
+        ]
         self._connection.send_bytes(json.dumps([event, fields, sizes]).encode())
         for vector in vectors:
+            if vector is self.shared:
+                continue
             data = np.ascontiguousarray(vector).view(np.uint8).data
             for start in range(0, len(data), _PIECE_BYTES):
                 self._connection.send_bytes(data[start : start + _PIECE_BYTES])
 
     def receive(self) -> Message:
         event, fields, sizes = json.loads(self._connection.recv_bytes())
-        vectors = [np.empty(size, dtype) for dtype, size in sizes]
-        for vector in vectors:
-            for start in range(0, vector.nbytes, _PIECE_BYTES):
-                self._connection.recv_bytes_into(vector.view(np.uint8).data, start)
-        return Message(event, fields, vectors)
+        if event == "share":
+            self._receive_shared(fields["dtype"])
+            return self.receive()
+        return Message(event, fields, [self._receive_vector(size) for size in sizes])
+
+    def _receive_vector(self, size: tuple[str, int] | None) -> Array:
+        if size is None:
+            assert self.shared is not None
+            return self.shared
+        dtype, length = size
+        vector = np.empty(length, dtype)
+        for start in range(0, vector.nbytes, _PIECE_BYTES):
+            self._connection.recv_bytes_into(vector.view(np.uint8).data, start)
+        return vector
+
+    def _receive_shared(self, dtype: str) -> None:
+        descriptor = receive_file(self._connection)
+        try:
+            self.shared = map_vector(descriptor, dtype)
+        finally:
+            os.close(descriptor)
 
     def close(self) -> None:
         self._connection.close()
+        self.shared = None
 
 
 def listen() -> tuple[Listener, str]:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from comlad.blocks import blocks
 from comlad.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors, plain_parts
@@ -19,7 +20,7 @@ FROZEN_LOGGER = "comlad.frozen"
 _PIECE_VALUES = 2**22
 _INTEGER_TYPES = {1: "int8", 2: "int16", 4: "int32", 8: "int64"}  # by their size in bytes
 # Rounding is measured on at most about this many values of each tensor.
-_SAMPLED_VALUES = 2**20
+_SAMPLED_VALUES = 2**16
 # Fewer changed values than this do not show why the other values of a tensor are unchanged.
 _MIN_CHANGED_VALUES = 4
 _AUTOCAST_HINT = "keep the trainable parameters in float32, and compute under torch.autocast"
@@ -40,6 +41,7 @@ class Guards:
         self._layout = layout
         self._fingerprints: dict[str, Fingerprint] | None = None
         self._has_checked_rounding = False
+        self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
 
     def unused_warning(self, tensors: ModelTensors) -> str | None:
@@ -65,10 +67,16 @@ class Guards:
             "load the same pretrained weights, or seed their initialization, on every device"
         )
 
-    def begin_round(self, tensors: ModelTensors) -> None:
-        """Remember the frozen tensors, if this is the script's first round."""
+    def begin_round(self, tensors: ModelTensors, start: Array) -> None:
+        """Remember what the warnings need of the model, whose flat weights are `start`."""
         if self._fingerprints is None:
             self._fingerprints = self._frozen_fingerprints(tensors)
+        if self._site.is_leader and not self._has_checked_rounding:
+            self._magnitudes = {
+                name: np.abs(_sample(values))
+                for name, values in views(self._layout.parameters, start)
+                if is_half_precision(tensors.by_name[name])
+            }
 
     def frozen_warning(self, tensors: ModelTensors) -> str | None:
         """Name the frozen tensors that have changed on any rank, and were not named earlier."""
@@ -97,34 +105,32 @@ class Guards:
                 fingerprints[name] = fingerprint(tensor)
         return fingerprints
 
-    def update_warning(self, tensors: ModelTensors, start: Array, change: Array) -> str | None:
+    def update_warning(self, tensors: ModelTensors, change: Array) -> str | None:
         """Warn if all or most values have not moved. Only the leader can tell.
 
         Args:
             tensors: The trained model.
-            start: The flat weights at the start of the round.
-            change: `start` minus the trained weights.
+            change: The flat weights at the start of the round minus the trained weights.
         """
         if not self._site.is_leader:
             return None
 
         shapes = self._layout.parameters
         half_precision = {name for name in shapes if is_half_precision(tensors.by_name[name])}
-        if not change.any():
+        if not any(change[block].any() for block in blocks(len(change))):
             warning = "no parameter has changed; train the model that you passed to comlad.join"
             if half_precision:
                 warning += f". If you did, its 16-bit values lost every step; {_AUTOCAST_HINT}"
             return warning
-        if self._has_checked_rounding or not half_precision:
+        if self._has_checked_rounding or not self._magnitudes:
             return None
 
         # Later rounds are not checked, because a learning rate may decay to zero on purpose.
         self._has_checked_rounding = True
         stuck_count = 0.0
-        starts = dict(views(shapes, start))
         for name, tensor_change in views(shapes, change):
-            if name in half_precision:
-                stuck_count += _count_stuck(starts[name], tensor_change)
+            if name in self._magnitudes:
+                stuck_count += _count_stuck(self._magnitudes.pop(name), tensor_change)
 
         share = stuck_count / (stuck_count + np.count_nonzero(change))
         if share <= 0.5:
@@ -163,17 +169,22 @@ def fingerprint(tensor: Any) -> Fingerprint:
     return Fingerprint(str(tensor.dtype), sums)
 
 
-def _count_stuck(start: Array, change: Array) -> float:
+def _sample(values: Array) -> Array:
+    """Select evenly spaced values of a tensor."""
+    stride = (values.size // _SAMPLED_VALUES) | 1  # an odd one visits all columns of most shapes
+    return values.reshape(-1)[::stride]
+
+
+def _count_stuck(magnitudes: Array, change: Array) -> float:
     """Estimate how many values of a tensor are unchanged because their steps were rounded away.
 
     The spacing of floats grows with their magnitude, so rounding lets only the small values move.
     Values without a gradient, such as unused rows of an embedding, are as large as the others.
+    `magnitudes` belong to the `_sample` of the tensor's values before the change.
     """
-    stride = (start.size // _SAMPLED_VALUES) | 1  # an odd stride visits all columns of most shapes
-    magnitudes = np.abs(start.reshape(-1)[::stride])
-    has_moved = change.reshape(-1)[::stride] != 0
+    has_moved = _sample(change) != 0
     if has_moved.all() or np.count_nonzero(has_moved) < _MIN_CHANGED_VALUES:
         return 0
 
     only_small_values_moved = 2 * magnitudes[has_moved].mean() < magnitudes[~has_moved].mean()
-    return float(start.size * np.mean(~has_moved)) if only_small_values_moved else 0
+    return float(change.size * np.mean(~has_moved)) if only_small_values_moved else 0

@@ -16,6 +16,7 @@ import numpy as np
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
+from comlad.lazy import LazyVector
 from comlad.method import Failure, ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
 from comlad.process.watchdog import kill_descendants
@@ -142,6 +143,9 @@ class ScriptProcess:
 
         self._welcome = fields
         self._facts = facts
+        if self._channel is not None:
+            with suppress(OSError):  # `_read` notices that the script has left
+                self._channel.share(objective.dimension, objective.layout.dtype)
         self._send_with_facts("welcome", **fields, device=device)
         ready = self._expect()
         self.initial = ready.vectors[0]
@@ -167,7 +171,7 @@ class ScriptProcess:
         self,
         round: int,
         base: bytes,
-        model: Array,
+        model: LazyVector,
         buffers: Array,
         global_model: Array | None = None,
         *,
@@ -190,7 +194,7 @@ class ScriptProcess:
         is_due = self._is_evaluation_due(round) and not overlaps
         if global_model is None or not is_due:
             global_model = _NO_WEIGHTS
-        vectors = (model, buffers, global_model)
+        vectors = (self._to_shared(model), buffers, global_model)
         self._send_with_facts("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
 
     def score(self, model: Array, buffers: Array) -> None:
@@ -256,8 +260,9 @@ class ScriptProcess:
         self.has_final_model = not self.failure.done()
         self._result = None
         self._restore_state()
+        weights = self._to_shared(LazyVector.of(model))
         self._send_with_facts(
-            "final", model, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
+            "final", weights, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
         )
         metrics = self.result().metrics
         if self.has_final_model and not self._has_replied:
@@ -273,7 +278,8 @@ class ScriptProcess:
         if best is None:
             self._send("no-best")
         else:
-            self._send("best", best.model, best.buffers, rounds=best.rounds)
+            weights = self._to_shared(LazyVector.of(best.model))
+            self._send("best", weights, best.buffers, rounds=best.rounds)
 
     def wait(self) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
@@ -325,6 +331,11 @@ class ScriptProcess:
         if self.has_final_model:
             problem = "the server has restarted, and replaced the final model that the script has"
             raise OutdatedScriptError(f"{problem}; start the script again")
+
+    def _to_shared(self, model: LazyVector) -> Array:
+        """Compute a model into the shared vector, if any. This overwrites the last change."""
+        shared = None if self._channel is None else self._channel.shared
+        return model.to_array() if shared is None else model.write_to(shared)
 
     def _restore_state(self) -> None:
         message = self.snapshots.begin_task()

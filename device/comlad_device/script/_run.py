@@ -9,6 +9,7 @@ from typing import Any, Self
 import numpy as np
 
 from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
+from comlad.blocks import blocks
 from comlad.config import require
 from comlad.errors import ComladError
 from comlad.method import Failure, FailureReason
@@ -201,8 +202,8 @@ class Run:
         if warning := self._guards.initial_frozen_warning(tensors):
             self._warn(warning, frozen_logger)
 
-        weights = self._site.zeros(layout.parameters, layout.dtype)
-        self._site.read_into(tensors, layout.parameters, weights)
+        weights = self._site.initial_vector(layout.parameters, layout.dtype)
+        self._site.read(ModelTensors.read_into, tensors, layout.parameters, weights)
         self._site.send(
             "ready",
             weights,
@@ -245,8 +246,9 @@ class Run:
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
-        start = self._site.read_into(tensors, self._layout.parameters, weights)
-        self._guards.begin_round(tensors)
+        shapes = self._layout.parameters
+        start = self._site.read(ModelTensors.read_rounded_into, tensors, shapes, weights)
+        self._guards.begin_round(tensors, start)
         if self._inspection is not None:
             self._inspection.begin_round(message.fields["number"])
         self._round = Round(self, message.fields["number"], start)
@@ -348,7 +350,7 @@ class Round:
 
     def __init__(self, run: Run, number: int, start: Array) -> None:
         self._run = run
-        self._start = start
+        self._start: Array | None = start  # None once `send` has begun to overwrite it
         self.number = number
         self.is_open = True
 
@@ -375,7 +377,8 @@ class Round:
                 may change between rounds.
         """
         self._require_open("send")
-        if not self._agree_to_end(skip_reason=None):
+        skip_reason = "an earlier call of round.send() has failed" if self._start is None else None
+        if not self._agree_to_end(skip_reason):
             return
 
         self._require_current_facts()
@@ -385,11 +388,13 @@ class Round:
         tensors = run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
 
-        # Positions of local tensors keep the start values, so their change is zero.
-        change = run._site.read_into(tensors, layout.parameters, self._start.copy())
+        start = self._start
+        assert start is not None
+        self._start = None
+        change = run._site.read(ModelTensors.subtract_from, tensors, layout.parameters, start)
+        buffers = run._buffers.copy()
         with np.errstate(over="ignore", invalid="ignore"):
-            np.subtract(self._start, change, out=change)
-            buffers = run._site.read_into(tensors, layout.buffers, run._buffers.copy())
+            run._site.read(ModelTensors.read_into, tensors, layout.buffers, buffers)
 
         name = run._site.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
@@ -397,7 +402,7 @@ class Round:
             self._skip(Failure(FailureReason.NON_FINITE, problem))
             return
         run._site.check_replicas(tensors)
-        if warning := run._guards.update_warning(tensors, self._start, change):
+        if warning := run._guards.update_warning(tensors, change):
             self._warn(warning)
         if warning := run._guards.frozen_warning(tensors):
             self._warn(warning, frozen_logger)
@@ -432,7 +437,7 @@ class Round:
 
     def _reply(self, *vectors: Array, **fields: Any) -> None:
         self.is_open = False
-        self._start = np.empty(0)
+        self._start = None
         if self._run._inspection is not None:
             self._run._inspection.end_round()
         seen_facts: Readings = {}
@@ -475,6 +480,7 @@ class Round:
 def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | None:
     """The name of the first tensor that contains NaN or infinity, if any."""
     for name, values in (*views(layout.parameters, change), *views(layout.buffers, buffers)):
-        if not np.isfinite(values).all():
+        flat = values.reshape(-1)
+        if not all(np.isfinite(flat[block]).all() for block in blocks(len(flat))):
             return name
     return None

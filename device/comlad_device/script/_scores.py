@@ -148,4 +148,4 @@ def _local_name(name: str) -> str:
 def _checksum(tensor: Any) -> int:
     if is_torch(tensor):
         tensor = local_shard(tensor).detach().to_dense()
-    return zlib.crc32(np.ascontiguousarray(to_numpy(tensor)).tobytes())
+    return zlib.crc32(np.ascontiguousarray(to_numpy(tensor)).reshape(-1).view(np.uint8).data)

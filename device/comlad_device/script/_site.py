@@ -23,7 +23,7 @@ from comlad.errors import ComladError
 from comlad.tensors import Array, Shapes, total_size
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
 from comlad_device.script._failures import failure_of_error
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script._tensors import ModelTensors, Reader
 
 T = TypeVar("T")
 
@@ -89,17 +89,19 @@ class Site:
             with suppress(OSError):
                 self._channel.send(event, **fields)
 
-    def zeros(self, shapes: Shapes, dtype: str) -> Array:
-        """A new flat vector for these tensors."""
+    def initial_vector(self, shapes: Shapes, dtype: str) -> Array:
+        """A flat vector of zeros for the script's own weights: the shared vector, if any."""
+        if self._channel is not None and self._channel.shared is not None:
+            return self._channel.shared
         return np.zeros(total_size(shapes) if self.is_leader else 0, dtype)
 
     def load(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> None:
         """Set the shared tensors on every rank from the leader's flat vector."""
         tensors.load(shapes, vector)
 
-    def read_into(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
-        """Copy the shared tensors into the leader's flat vector, and return that vector."""
-        return tensors.read_into(shapes, vector)
+    def read(self, reader: Reader, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
+        """Update the leader's flat vector with a method of `ModelTensors`, and return it."""
+        return reader(tensors, shapes, vector)
 
     def check_replicas(self, tensors: ModelTensors) -> None:
         """Warn if the ranks have trained different values of a parameter that they all hold."""

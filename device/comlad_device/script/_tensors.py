@@ -7,11 +7,12 @@ imported here. Reading a sharded tensor is a collective, in which all ranks must
 
 import sys
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 
+from comlad.blocks import blocks
 from comlad.errors import ConfigError
 from comlad.tensors import (
     Array,
@@ -29,6 +30,11 @@ _RECREATE_HINT = (
     "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
 )
 _CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
+# A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
+_BLOCK_VALUES = 2**20
+
+# A method of `ModelTensors` that reads the tensors, and updates a flat vector.
+Reader = Callable[["ModelTensors", Shapes, Array], Array]
 
 
 class ModelTensors:
@@ -149,8 +155,42 @@ class ModelTensors:
         """
         for name, view in views(shapes, vector):
             if name not in self.local:
-                view[...] = to_numpy(full_value(self.by_name[name]))
+                self._read_tensor(name, view)
         return vector
+
+    def read_rounded_into(self, shapes: Shapes, vector: Array) -> Array:
+        """Like `read_into` after `load`, but skip the tensors that cannot have rounded a value."""
+        for name, view in views(shapes, vector):
+            if name not in self.local and not _holds_exactly(self.by_name[name], vector.dtype):
+                self._read_tensor(name, view)
+        return vector
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def subtract_from(self, shapes: Shapes, vector: Array) -> Array:
+        """Subtract the tensors from a flat vector, and return it. Local positions become zero."""
+        for name, view in views(shapes, vector):
+            if name in self.local:
+                view[...] = 0
+                continue
+            for part, values in self._blocks(name, view):
+                np.subtract(part, values.astype(part.dtype, copy=False), out=part)
+        return vector
+
+    def _read_tensor(self, name: str, view: Array) -> None:
+        for part, values in self._blocks(name, view):
+            part[...] = values
+
+    def _blocks(self, name: str, view: Array) -> Iterator[tuple[Array, Array]]:
+        """Yield each block of a tensor's view of a flat vector, and the tensor's values there."""
+        tensor = full_value(self.by_name[name])
+        if view.size <= _BLOCK_VALUES or not _is_plain(tensor):
+            yield view, to_numpy(tensor)
+            return
+
+        flat_view = view.reshape(-1)
+        flat_tensor = tensor.reshape(-1)
+        for block in blocks(view.size, _BLOCK_VALUES):
+            yield flat_view[block], to_numpy(flat_tensor[block])
 
     def frozen_checksum(self) -> int | None:
         """A CRC-32 of the leading elements of each frozen tensor; None without frozen tensors."""
@@ -164,6 +204,16 @@ class ModelTensors:
                 leading_values = to_numpy(part.reshape(-1)[:_CHECKED_VALUES])
                 checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
         return checksum
+
+
+def _is_plain(tensor: Any) -> bool:
+    """Return False for a subclass of PyTorch's tensor, such as a sharded or quantized one."""
+    return not is_torch(tensor) or type(tensor.detach()) is sys.modules["torch"].Tensor
+
+
+def _holds_exactly(tensor: Any, dtype: np.dtype[Any]) -> bool:
+    """Return True if a tensor stores all values of this type without rounding."""
+    return _is_plain(tensor) and str(tensor.dtype).removeprefix("torch.") == dtype.name
 
 
 def plain_parts(tensor: Any) -> Iterator[Any]:

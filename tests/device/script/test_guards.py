@@ -29,11 +29,9 @@ class Rounds:
 
     def warnings(self, train: Callable[[], object]) -> list[str]:
         start = self._weights()
-        self._guards.begin_round(self._tensors())
+        self._guards.begin_round(self._tensors(), start)
         train()
-        update_warning = self._guards.update_warning(
-            self._tensors(), start, start - self._weights()
-        )
+        update_warning = self._guards.update_warning(self._tensors(), start - self._weights())
         frozen_warning = self._guards.frozen_warning(self._tensors())
         return [warning for warning in (update_warning, frozen_warning) if warning]
 

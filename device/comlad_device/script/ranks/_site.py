@@ -15,7 +15,7 @@ from comlad.tensors import Array, Shapes, views
 from comlad_device.script._channel import INVITATION, Message
 from comlad_device.script._sharded import full_value
 from comlad_device.script._site import Site
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script._tensors import ModelTensors, Reader
 from comlad_device.script.ranks._agreement import Agreement
 from comlad_device.script.ranks._failures import FailureWatch, RankFailure
 from comlad_device.script.ranks._group import RankGroup
@@ -85,12 +85,12 @@ class RankSite(Site):
             self._group.broadcast(part)
             tensors.load({name: shape}, part)
 
-    def read_into(self, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
+    def read(self, reader: Reader, tensors: ModelTensors, shapes: Shapes, vector: Array) -> Array:
         # Shards are gathered in the script's process group. Its timeout starts only after all ranks
         # have arrived here.
         names = self._shared_names("read weights", tensors, shapes)
         if self.is_leader:
-            return tensors.read_into(shapes, vector)
+            return reader(tensors, shapes, vector)
         for name in names:
             full_value(tensors.by_name[name])
         return vector

@@ -1,0 +1,59 @@
+"""Memory that a script shares with its device process.
+
+The memory is an anonymous file, whose descriptor travels over the channel's Unix socket. It does
+not count against the size of /dev/shm, no other process can open it by name, and the kernel frees
+it once both processes have exited. Only Linux has such files.
+"""
+
+import ctypes
+import mmap
+import os
+from multiprocessing import reduction
+from multiprocessing.connection import Connection
+
+import numpy as np
+
+from comlad.tensors import Array
+
+_MFD_CLOEXEC = 1  # from linux/memfd.h
+
+
+def create_file(size: int) -> int | None:
+    """Return the descriptor of `size` zero bytes in memory; None if the system cannot do that."""
+    try:
+        # Many builds of Python, such as conda's, lack `os.memfd_create`.
+        descriptor: int = ctypes.CDLL(None).memfd_create(b"comlad", _MFD_CLOEXEC)
+    except (AttributeError, OSError, TypeError):
+        return None
+    if descriptor < 0:
+        return None
+
+    try:
+        os.ftruncate(descriptor, size)
+    except OSError:  # it exceeds `ulimit -f`
+        os.close(descriptor)
+        return None
+    return descriptor
+
+
+def map_vector(descriptor: int, dtype: str) -> Array:
+    """Map a whole file as a writable vector, which stays valid after the descriptor is closed."""
+    return np.frombuffer(mmap.mmap(descriptor, 0), dtype)
+
+
+def send_file(connection: Connection, descriptor: int) -> None:
+    """Pass a descriptor to `receive_file` at the other end."""
+    reduction.send_handle(connection, descriptor, None)
+    _keep_blocking(connection)
+
+
+def receive_file(connection: Connection) -> int:
+    """Wait for a descriptor, which the caller must close."""
+    descriptor: int = reduction.recv_handle(connection)
+    _keep_blocking(connection)
+    return descriptor
+
+
+def _keep_blocking(connection: Connection) -> None:
+    # After `socket.setdefaulttimeout`, passing a descriptor makes the connection non-blocking.
+    os.set_blocking(connection.fileno(), True)
