@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 import tomli_w
-from safetensors.numpy import save
+from safetensors import SafetensorError
+from safetensors.numpy import save_file
 
 from comlad.estimators import Vector
 from comlad.files import replacing
@@ -74,4 +75,9 @@ def write_network(export: Path, objective: Objective, model: Vector, mode_of: Pa
         for weights in export.glob("*.safetensors"):  # these are created with mode 600
             shutil.copymode(mode_of, weights)
     elif arrays := objective.named_arrays(model):
-        export.with_name("model.safetensors").write_bytes(save(dict(arrays)))
+        path = export.with_name("model.safetensors")
+        try:
+            save_file(dict(arrays), path)  # unlike `save`, it does not copy the model
+        except SafetensorError as error:
+            raise OSError(str(error)) from error
+        shutil.copymode(mode_of, path)

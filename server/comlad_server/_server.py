@@ -141,15 +141,15 @@ async def serve(
         results = Results(
             options.out, experiment, resumed, resume=options.resume, overwrite=options.overwrite
         )
+        del resumed  # the session frees its models
         with results:  # unlocks the directory before --stay
             checkpoints = Checkpoints(
                 options.out, prepared, every=options.checkpoint_every, start=results.rounds
             )
             run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
-            traffic = run.connections.traffic
             unnotified = run.connections.unnotified
-            traffic.congestion = congestion
-            traffic.links = links
+            run.connections.traffic.congestion = congestion
+            run.connections.traffic.links = links
             run.service.add_to(server)
             stop.add_done_callback(lambda _: run.stop(stop.result()))
             stack.callback(unnotified.close)

@@ -13,6 +13,7 @@ from comlad.datasets import columns_without_scales
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, with_reported_scales
 from comlad.method import TrainedModel
+from comlad.process.memory import is_large
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
@@ -42,8 +43,7 @@ class TrainingRun:
         self._results = results
         self._checkpoints = checkpoints
         experiment = prepared.experiment
-        resumed = results.resumed
-        session = Session(prepared, None if resumed is None else resumed.snapshot)
+        session = Session(prepared, results.take_snapshot())
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
@@ -174,7 +174,18 @@ class TrainingRun:
                 await recorder.finish_hook_work()
             elif may_stop:
                 await recorder.record_all()
+            elif self._records_before_opening:
+                await recorder.record()
             connections.run_is_over = session.is_over
+
+    @property
+    def _records_before_opening(self) -> bool:
+        """True if the old model should be freed first, so that the new one can reuse its memory.
+
+        The work of hooks can take long, and must overlap with the next round.
+        """
+        method = self._session.method
+        return is_large(method.width, method.dtype) and not self._session.hooks
 
     async def _evaluate_at_sites(self) -> None:
         """Let the devices evaluate the initial model; raises RoundError if the server is stopped.

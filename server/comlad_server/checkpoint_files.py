@@ -16,14 +16,17 @@ import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
+from math import prod
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.blocks import blocks
 from comlad.errors import ConfigError
 from comlad.files import replacing
+from comlad.process.memory import pooled, recycled
 from comlad.rounds import LastAccepted
 
 _FORMAT_VERSION = 6
@@ -89,7 +92,8 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Any], dict[str, NDArray[np.ge
             if computed_digest != stored_digest:
                 raise ValueError("its SHA-256 checksum is wrong")
             file.seek(0)
-            arrays = dict(np.load(file, allow_pickle=False))
+            with np.load(file, allow_pickle=False) as members:
+                arrays = {name: _pooled_if_vector(members[name]) for name in members.files}
 
         header = json.loads(arrays.pop(_HEADER_KEY).tobytes())
         version = header["format"]
@@ -154,7 +158,7 @@ def save_model(path: Path, model: NDArray[Any], rounds: int, is_final: bool) -> 
     checkpoint = checkpoint_path(path.parent, rounds)
     with suppress(OSError, ValueError, EOFError):  # no such file, or no hard links
         saved = checkpoint.with_suffix(".npy")
-        if checkpoint.exists() and np.array_equal(np.load(saved, mmap_mode="r"), model):
+        if checkpoint.exists() and _file_equals(saved, model):
             if is_final:
                 for other in list_checkpoints(checkpoint.parent):
                     if other != checkpoint:
@@ -175,8 +179,34 @@ def _read_model(path: Path, digest: str) -> NDArray[np.generic]:
     with path.open("rb") as file:
         if _digest(file).hex() != digest:
             raise ValueError(f"{path.name} does not match its digest")
-    model: NDArray[np.generic] = np.load(path, allow_pickle=False)
+
+        file.seek(0)
+        shape, dtype = _read_header(file)
+        model = recycled(prod(shape), dtype)
+        if file.readinto(model.data) != model.nbytes:
+            raise EOFError(f"{path.name} is too short")
     return model
+
+
+def _pooled_if_vector(array: NDArray[Any]) -> NDArray[Any]:
+    """Move a large vector into the pool, where the next step can reuse its memory."""
+    return pooled(array) if array.ndim == 1 else array
+
+
+def _file_equals(path: Path, model: NDArray[Any]) -> bool:
+    """Return True if an .npy file contains this model. The file is read in blocks."""
+    with path.open("rb") as file:
+        if _read_header(file) != (model.shape, model.dtype):
+            return False
+        parts = (model[block] for block in blocks(len(model)))
+        return all(file.read(part.nbytes) == part.tobytes() for part in parts)
+
+
+def _read_header(file: BinaryIO) -> tuple[tuple[int, ...], np.dtype[Any]]:
+    """Read the shape and the type of the vector in an .npy file, and stop before its values."""
+    np.lib.format.read_magic(file)
+    shape, _, dtype = np.lib.format.read_array_header_1_0(file)
+    return shape, dtype
 
 
 def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:

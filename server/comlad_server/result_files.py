@@ -23,7 +23,7 @@ from comlad.prediction import describe_model
 from comlad.process.portability import lock
 from comlad.rounds import describe_build
 from comlad.runs import RoundRecord
-from comlad.session import Session
+from comlad.session import Session, Snapshot
 from comlad_server.audit_files import encode_record, last_link, remove_audits
 from comlad_server.checkpoint_files import remove_device_states, save_model
 from comlad_server.checkpoints import (
@@ -134,6 +134,12 @@ class Results(AbstractContextManager["Results"]):
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
         self._open_files.close()
+
+    def take_snapshot(self) -> Snapshot | None:
+        """Hand over the snapshot to resume from. Keeping it would keep its models in memory."""
+        resumed = self.resumed
+        self.resumed = None
+        return None if resumed is None else resumed.snapshot
 
     @property
     def repeated_rounds(self) -> int:

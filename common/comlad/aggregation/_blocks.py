@@ -53,7 +53,7 @@ class Rows:
 
     Args:
         vectors: One pair (indices, values) per row. The indices are ascending, or None for a dense
-            vector. All values must be finite.
+            vector. All values must be finite. They are only sliced, so they may decode on demand.
         dimension: The number of columns, Q.
         dtype: The float type of the arrays that indexing returns.
     """
@@ -84,14 +84,21 @@ class Rows:
             if indices is None:
                 row[:] = values[start:end]
             else:
-                # Match the dtype, otherwise numpy converts all indices.
-                bounds = np.array([start, end], indices.dtype)
-                low, high = indices.searchsorted(bounds)
+                low = _count_below(indices, start)
+                high = _count_below(indices, end)
                 row.fill(0)
-                row[indices[low:high] - start] = values[low:high]
+                row[indices[low:high].astype(np.intp, copy=False) - start] = values[low:high]
             if should_release:
                 release(values)
         return block[rows]
+
+
+def _count_below(indices: NDArray[Any], column: int) -> int:
+    """The number of ascending indices below a column, which may be too large for their type."""
+    if not len(indices) or column > int(indices[-1]):
+        return len(indices)
+    # Match the dtype, otherwise numpy converts all indices.
+    return int(indices.searchsorted(indices.dtype.type(column)))
 
 
 Matrix = Vectors | Rows  # shape (n, Q)

@@ -11,6 +11,7 @@ coordinate q. Two constants bound the error of a compressor:
 - A contractive compressor has the *contraction factor* α > 0 if E‖C(g) − g‖² ≤ (1 − α)‖g‖².
 """
 
+from comlad.compression._blockwise import decodes_in_blocks, encode_blocks, read_encoded
 from comlad.compression._chain import (
     chain_compressors,
     chain_stages,
@@ -70,6 +71,8 @@ __all__ = [
     "compress_all",
     "compressor_input",
     "decode_indices",
+    "decodes_in_blocks",
+    "encode_blocks",
     "encode_indices",
     "keep_for_bits",
     "lazy_decoded",
@@ -79,6 +82,7 @@ __all__ = [
     "max_index_bytes",
     "preserved_structure",
     "read_all",
+    "read_encoded",
     "stages_with_integer_keep",
 ]
 

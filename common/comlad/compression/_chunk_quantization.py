@@ -114,6 +114,14 @@ class ChunkQuantization(Quantizer):
         chunk_count = ceil_div(dimension, self.chunk)
         return _from_bfloat16(codes).reshape(chunk_count, -1)
 
+    def byte_ranges(self, dimension: int, block: slice) -> list[slice]:
+        """The positions of the scales and of the codes of a block of whole chunks in a payload."""
+        scales = slice(self._scale_bytes(block.start), self._scale_bytes(block.stop))
+        first_code = self._scale_bytes(dimension)
+        start = first_code + block.start * self.bits // 8
+        stop = first_code + ceil_div(block.stop * self.bits, 8)
+        return [scales, slice(start, stop)]
+
     @property
     def _top_level(self) -> int:
         """The highest level, J."""

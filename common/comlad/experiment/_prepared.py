@@ -33,7 +33,7 @@ from comlad.method import (
     round_aggregator,
 )
 from comlad.network import Fleet
-from comlad.problems import Arrays, Objective, ScaledObjective
+from comlad.problems import Arrays, External, Objective, ScaledObjective
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import DeviceGroup, RoundHook, ServerState, device_group
 from comlad.runs import Estimates, Evaluation, Metrics, Totals, finite
@@ -157,6 +157,13 @@ class PreparedRun(LoadedRun):
         return device_group(self.method, keys, attack, experiment.attack_options, secrets)
 
     @np.errstate(over="ignore", invalid="ignore")
+    @cached_property
+    def evaluates_on_server(self) -> bool:
+        problem = self.experiment.problem
+        if isinstance(problem, External):
+            return problem.evaluate is not None
+        return can_evaluate(problem)
+
     def evaluate(
         self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
     ) -> Metrics:

@@ -2,7 +2,8 @@
 
 A dense matrix with one row per device always works. Where the aggregator supports them, three other
 forms save time and memory: sparse vectors, only the columns of a mask that all devices share, and
-blocks of columns of very long vectors.
+blocks of columns of very long vectors. The replies for a large model even stay compressed, and each
+block is decoded when the aggregator reads it.
 
 N is the number of devices, n is the number of vectors in a round, and Q is the model's dimension.
 """
@@ -40,7 +41,8 @@ from comlad.compression import (
 from comlad.config import can_use_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
-from comlad.process.memory import recycled, reserve, spooled
+from comlad.method._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
+from comlad.process.memory import is_large, recycled
 from comlad.rng import RandomStream, server_generator
 
 _Arrays = Mapping[str, NDArray[np.generic]]
@@ -119,13 +121,18 @@ class RoundAggregator:
     # True if the aggregate is zero outside the round's shared mask.
     uses_shared_mask: ClassVar[bool] = False
 
+    @property
+    def accepts_encoded_values(self) -> bool:
+        """True if the collector takes payloads from `read_encoded`, which stay compressed."""
+        return False
+
     def shortfall(self, n: int, f: int) -> str | None:
         """Return why n vectors are too few if f are Byzantine, or None if they may suffice."""
         return self.aggregation.shortfall(n, f)
 
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         """Create the collector for a round with these participants and this shared mask key."""
-        return _Matrix(devices, self.width, self.dtype)
+        return Matrix(devices, self.width, self.dtype)
 
     def __call__(self, vectors: Any, inputs: AggregatorInput) -> Aggregate:
         """Combine the vectors returned by `take` of this stage's collector."""
@@ -157,10 +164,19 @@ class RoundAggregator:
         distances = _distances(vectors, values) if needs_distances else ()
         return Aggregate(values, distances=distances)
 
+    def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
+        out = recycled(rows.shape[1], self._aggregate_dtype)
+        values = self.aggregation.aggregate_lazy_rows(rows, context, out)
+        distances = _distances(rows, values) if needs_distances else ()
+        return Aggregate(values, is_scratch=True, distances=distances)
+
     def _empty_aggregate(self) -> Vector:
         """Return an uninitialized array of shape (width,) that receives the aggregate."""
-        dtype = np.float64 if self.keeps_aggregate else self.model_dtype
-        return recycled(self.width, dtype)
+        return recycled(self.width, self._aggregate_dtype)
+
+    @property
+    def _aggregate_dtype(self) -> np.dtype[Any]:
+        return np.dtype(np.float64) if self.keeps_aggregate else self.model_dtype
 
 
 def round_aggregator(
@@ -191,7 +207,9 @@ def round_aggregator(
     is_always_compressed = len(compressors) == 1
     if isinstance(first_stage, Sparsifier) and is_always_compressed:
         if _can_aggregate_mask(aggregation, first_stage):
-            return _MaskAggregator(**settings, compressor=compressors[0])
+            is_lazy = aggregation.accepts_lazy_rows and is_large(dense.width, dense.dtype)
+            stage = _BlockMaskAggregator if is_lazy else _MaskAggregator
+            return stage(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
     if dense.width >= _MIN_LONG_WIDTH and aggregation.accepts_lazy_rows:
@@ -239,13 +257,13 @@ class _MaskAggregator(RoundAggregator):
 
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
         columns = cast("SupportsMask", self.compressor).mask(self.width, mask_key)
-        return _MaskedMatrix(devices, columns, self.dtype)
+        return MaskedMatrix(devices, columns, self.dtype)
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         matrix, columns = vectors
         if context.previous is not None:
             context = replace(context, previous=context.previous[columns])
-        result = super()._aggregate(matrix, context, needs_distances)
+        result = self._aggregate_columns(matrix, len(columns), context, needs_distances)
         if self.allows_columns:
             return result._replace(columns=columns)
 
@@ -254,25 +272,48 @@ class _MaskAggregator(RoundAggregator):
         values[columns] = result.values
         return result._replace(values=values, is_scratch=True)
 
+    def _aggregate_columns(
+        self, vectors: Any, count: int, context: Context, needs_distances: bool
+    ) -> Aggregate:
+        return super()._aggregate(vectors, context, needs_distances)
+
+
+class _BlockMaskAggregator(_MaskAggregator):
+    """Aggregates the columns of a shared mask one block at a time, as they were received."""
+
+    @property
+    def accepts_encoded_values(self) -> bool:
+        return True
+
+    def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
+        columns = cast("SupportsMask", self.compressor).mask(self.width, mask_key)
+        return MaskedPayloads(columns, self.dtype)
+
+    def _aggregate_columns(
+        self, vectors: Any, count: int, context: Context, needs_distances: bool
+    ) -> Aggregate:
+        return self._aggregate_rows(Rows(vectors, count, self.dtype), context, needs_distances)
+
 
 class _BlockAggregator(RoundAggregator):
     """Aggregates long vectors one block of columns at a time, as they were received."""
 
+    @property
+    def accepts_encoded_values(self) -> bool:
+        return is_large(self.width, self.dtype)  # otherwise, decoding only once is faster
+
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
-        return _Payloads(shares_indices=bool(mask_key), dtype=self.dtype)
+        return Payloads(shares_indices=bool(mask_key), dtype=self.dtype)
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
-        rows = Rows(vectors, self.width, self.dtype)
-        values = self.aggregation.aggregate_lazy_rows(rows, context, self._empty_aggregate())
-        distances = _distances(rows, values) if needs_distances else ()
-        return Aggregate(values, is_scratch=True, distances=distances)
+        return self._aggregate_rows(Rows(vectors, self.width, self.dtype), context, needs_distances)
 
 
 class _SparseAggregator(RoundAggregator):
     """Aggregates sparse vectors without expanding them."""
 
     def new_collector(self, devices: Sequence[int], mask_key: bytes) -> Collector:
-        return _Payloads(shares_indices=bool(mask_key))
+        return Payloads(shares_indices=bool(mask_key))
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         rule = cast("SparseAggregator", self.aggregation.rule)
@@ -336,78 +377,3 @@ class _DecodingAggregator(RoundAggregator):
         return result._replace(
             state=decoded.state, suspects=decoded.suspects, decode_failed=decoded.mean is None
         )
-
-
-class _Matrix:
-    """Collects one row per participant.
-
-    The rows are ordered by device id rather than by arrival, because floating-point addition is not
-    associative and the result must be reproducible.
-    """
-
-    def __init__(self, devices: Sequence[int], width: int, dtype: np.dtype[Any]) -> None:
-        self._row_by_device = {device: row for row, device in enumerate(devices)}
-        self._matrix: Any
-        if width < _MIN_LONG_WIDTH:
-            self._matrix = np.empty((len(devices), width), dtype)
-        else:  # `reserve` may put a large matrix into a temporary file
-            memory = reserve(len(devices) * width * dtype.itemsize)
-            self._matrix = np.frombuffer(memory, dtype).reshape(len(devices), width)
-
-    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        for device, payload in zip(devices, payloads, strict=True):
-            payload.write_to(self._matrix[self._row_by_device[device]])
-
-    def take(self, devices: Sequence[int]) -> Any:
-        matrix = self._matrix
-        self._matrix = None
-        if len(devices) < len(matrix):  # close the gaps in place; a copy would double the memory
-            for row, device in enumerate(devices):
-                matrix[row] = matrix[self._row_by_device[device]]
-        return matrix[: len(devices)]
-
-
-class _MaskedMatrix(_Matrix):
-    """Collects only the values in the columns of a shared mask."""
-
-    def __init__(self, devices: Sequence[int], columns: NDArray[Any], dtype: np.dtype[Any]) -> None:
-        super().__init__(devices, len(columns), dtype)
-        self._columns = columns
-
-    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        for device, payload in zip(devices, payloads, strict=True):
-            self._matrix[self._row_by_device[device]] = payload.values
-
-    def take(self, devices: Sequence[int]) -> Any:
-        return super().take(devices), self._columns
-
-
-class _Payloads:
-    """Collects the indices and values of each payload, without expanding them to a dense vector.
-
-    Args:
-        shares_indices: True if all devices send the same coordinates. The payloads then share one
-            array of indices. Otherwise each array is converted to int32 if it fits, to save memory.
-        dtype: Values of a wider type are converted to this type; None keeps all types.
-    """
-
-    def __init__(self, *, shares_indices: bool, dtype: np.dtype[Any] | None = None) -> None:
-        self._shares_indices = shares_indices
-        self._dtype = dtype
-        self._vectors: dict[int, _sparse.SparseVector] = {}
-
-    def add(self, devices: Sequence[int], payloads: Sequence[Payload]) -> None:
-        for device, payload in zip(devices, payloads, strict=True):
-            indices: Any = payload.indices
-            values = payload.values
-            fits_int32 = indices is not None and indices[-1:].max(initial=0) < 2**31
-            if fits_int32 and not self._shares_indices:
-                indices = indices.astype(np.int32)
-            if self._dtype is not None and values.itemsize > self._dtype.itemsize:
-                values = values.astype(self._dtype)
-            self._vectors[device] = _sparse.SparseVector(indices, spooled(values))
-
-    def take(self, devices: Sequence[int]) -> Any:
-        vectors = self._vectors
-        self._vectors = {}
-        return [vectors[device] for device in devices]

@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.blocks import blocks
 from comlad.coding import Coding, Cyclic
 from comlad.compression import (
     ChunkQuantization,
@@ -24,6 +25,7 @@ from comlad.compression import (
     Identity,
     Payload,
     TopK,
+    encode_blocks,
     encode_indices,
     mask_for,
     max_index_bytes,
@@ -33,6 +35,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.method._server_optimizer import Stepped
 from comlad.process.memory import patched, recycled
+from comlad.process.patches import BuiltOnRead, Patch, built
 from comlad.rng import RandomStream, server_generator
 
 _Indices = NDArray[Any]
@@ -117,7 +120,7 @@ class ModelUpdate(NamedTuple):
         return len(self.values) + len(self.indices) + len(self.mask_key)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class SentModel:
     """The devices' copy of the model, which is the state of a compressed downlink.
 
@@ -125,7 +128,8 @@ class SentModel:
     they would together take more bytes than the whole model.
     """
 
-    model: Vector  # w, with the type of x and shape (Q,)
+    # w, with the type of x and shape (Q,).
+    model: BuiltOnRead = BuiltOnRead()  # noqa: RUF009 (a descriptor, not a default)
     id: int  # 64 bits of a SHA-256 chain over x_0 and all updates
     updates: tuple[ModelUpdate, ...] = ()  # the most recent updates, oldest first
 
@@ -134,21 +138,14 @@ class SentModel:
         """Return the initial state, in which devices have the exact `model`. It is not copied."""
         return cls(model, _digest(_bytes_of(model)))
 
-    def with_change(self, change: Payload, mask_key: bytes) -> "SentModel":
-        """The model after adding a compressed change, which is also appended to `updates`."""
-        update = ModelUpdate(
-            base=self.id,
-            value_count=len(change.values),
-            values=bytes(change.value_bytes),
-            indices=change.index_bytes,
-            mask_key=mask_key,
-        )
+    def with_update(self, update: ModelUpdate, model: Vector | Patch) -> "SentModel":
+        """The state after an update, which has turned w into `model`."""
         updates = (*self.updates, update)[-MAX_UPDATES:]
         updates = _newest_within(updates, max_bytes=self.model.nbytes)
 
         old_id = self.id.to_bytes(8, "little")
         new_id = _digest(old_id, update.values, update.indices, update.mask_key)
-        return SentModel(add_change(self.model, change), new_id, updates)
+        return SentModel(model, new_id, updates)
 
     def to_arrays(self, updates: int = 1) -> dict[str, NDArray[Any]]:
         """The arrays for a snapshot, including this many of the newest updates.
@@ -238,47 +235,76 @@ class DownlinkStage:
         """
         if sent is None:
             return None
-        new_model = stepped.model
-        dimension = len(new_model)
+        dimension = len(model)
         draws = Draws(partial(server_generator, self.seed, RandomStream.DOWNLINK, round))
 
-        # Choose the coordinates to send; None means all.
+        # Choose the coordinates to send, and their exact values; None means all coordinates.
         index_bytes = b""
         sent_mask_key = b""
         if self.settings.keep is not None:
+            new_model = built(stepped.model)
             largest = TopK(self.settings.keep).compress(new_model - sent.model, draws)
             indices = largest.indices
+            targets = new_model[indices]
             index_bytes = largest.index_bytes
         elif self.mask_compressor is not None:
-            indices = mask_for(self.mask_compressor, dimension, mask_key)
+            if isinstance(stepped.model, Patch):  # its indices are the mask
+                indices, targets = stepped.model.changes
+            else:
+                indices = mask_for(self.mask_compressor, dimension, mask_key)
+                targets = stepped.model[indices]
             sent_mask_key = mask_key
         else:
-            indices = self._changed_coordinates(model, stepped)
+            indices, targets = self._changes(model, stepped.model)
             if indices is not None:
                 index_bytes = encode_indices(indices, dimension)
 
-        if indices is None:
-            difference = recycled(dimension, new_model.dtype)
-            np.subtract(new_model, sent.model, out=difference)
-        else:
-            difference = new_model[indices] - sent.model[indices]
-        difference.clip(-_MAX_DIFFERENCE, _MAX_DIFFERENCE, out=difference)
-
-        quantized = self.settings.quantizer.compress(difference, draws)
-        change = Payload(
-            quantized.values, quantized.value_bytes, indices=indices, index_bytes=index_bytes
+        value_bytes, new_sent = self._quantize(sent.model, indices, targets, draws)
+        update = ModelUpdate(
+            base=sent.id,
+            value_count=len(targets),
+            values=value_bytes,
+            indices=index_bytes,
+            mask_key=sent_mask_key,
         )
-        return sent.with_change(change, sent_mask_key)
+        return sent.with_update(update, new_sent)
 
-    def _changed_coordinates(self, model: Vector, stepped: Stepped) -> _Indices | None:
-        """Return the coordinates that a step changed, or None if sending all takes fewer bytes."""
-        if stepped.changed is not None:
-            is_shorter = self._is_sparse_shorter(len(stepped.changed), len(model))
-            return stepped.changed if is_shorter else None
+    def _quantize(
+        self, sent: Vector, indices: _Indices | None, targets: Vector, draws: Draws
+    ) -> tuple[bytes, Vector | Patch]:
+        """Encode the change from w to the `targets` at these indices, one block at a time.
 
-        is_changed = stepped.model != model
-        is_shorter = self._is_sparse_shorter(int(np.count_nonzero(is_changed)), len(model))
-        return np.flatnonzero(is_changed) if is_shorter else None
+        Returns:
+            The bytes of the quantized change, and w after that change.
+        """
+        quantizer = self.settings.quantizer
+        count = len(targets)
+        new_values = recycled(count, sent.dtype)
+
+        def difference(block: slice) -> Vector:
+            new_values[block] = sent[block] if indices is None else sent[indices[block]]
+            exact: Vector = targets[block] - new_values[block]
+            return exact.clip(-_MAX_DIFFERENCE, _MAX_DIFFERENCE, out=exact)
+
+        data = bytearray(quantizer.max_bytes(count))
+        for block, change in encode_blocks(quantizer, difference, count, draws, memoryview(data)):
+            new_values[block] += change
+        return bytes(data), new_values if indices is None else Patch(sent, indices, new_values)
+
+    def _changes(self, model: Vector, new_model: Vector | Patch) -> tuple[_Indices | None, Vector]:
+        """The changed coordinates and their values, or None and all values if that is shorter."""
+        if isinstance(new_model, Patch):
+            columns, values = new_model.changes
+            is_changed = values != model[columns]
+            if self._is_sparse_shorter(int(np.count_nonzero(is_changed)), len(model)):
+                return columns[is_changed], values[is_changed]
+            return None, new_model.build()
+
+        counts = (np.count_nonzero(new_model[part] != model[part]) for part in blocks(len(model)))
+        if not self._is_sparse_shorter(int(sum(counts)), len(model)):
+            return None, new_model
+        changed = np.flatnonzero(new_model != model)
+        return changed, new_model[changed]
 
     def _is_sparse_shorter(self, count: int, dimension: int) -> bool:
         """Return True if `count` values and their indices take fewer bytes than all values."""
@@ -308,7 +334,7 @@ class DownlinkStage:
 
 
 def add_change(model: Vector, change: Payload) -> Vector:
-    """Compute w + C(x − w). Server and devices both call this, so that their copies agree."""
+    """Compute w + C(x − w). The sums equal those of `DownlinkStage`, so that the copies agree."""
     if change.indices is not None:
         return patched(model, change.indices, model[change.indices] + change.values)
     total: Vector = np.add(model, change.values, out=recycled(len(model), model.dtype))

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from comlad.blocks import blocks
 from comlad.estimators import Vector
 from comlad.method._aggregator import Skipped
-from comlad.process.memory import patched
+from comlad.process.patches import Patch
 from comlad.steps import Adam, Sgd, Step, StepState
 
 # If a sum of float32 squares is below this value, some terms may have underflowed to zero.
@@ -20,10 +20,9 @@ _MIN_EXACT_SQUARE = 1e-25
 class Stepped(NamedTuple):
     """The result of a server step: the new model x_{t+1}, and the optimizer's new state."""
 
-    model: Vector
+    model: Vector | Patch  # a patch of x_t if the step was restricted to some columns
     state: StepState
     norm: float  # ‖x_{t+1} − x_t‖₂; infinite if its square overflows
-    changed: NDArray[Any] | None  # the changed coordinates, ascending; None after a dense step
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +78,8 @@ class ServerOptimizer:
             return Skipped("the new model or the server optimizer's state would not be finite")
 
         if columns is None:
-            return Stepped(new_values, new_state, norm, changed=None)
-        new_model = patched(model, columns, new_values)
-        return Stepped(new_model, new_state, norm, changed=columns[new_values != old_values])
+            return Stepped(new_values, new_state, norm)
+        return Stepped(Patch(model, columns, new_values), new_state, norm)
 
 
 def is_finite(array: Vector) -> bool:

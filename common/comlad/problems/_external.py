@@ -106,14 +106,14 @@ class ExternalObjective(Objective):
             return {}
         try:
             evaluate = loaded_function(self.problem.evaluate)
-            return named_numbers(evaluate(self.named_arrays(model)))
+            return named_numbers(evaluate(self.named_arrays(model.copy())))  # it may modify them
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
 
     def named_arrays(self, model: Vector) -> Arrays:
         layout = self.layout
-        arrays = dict(views(layout.parameters, model.astype(self.dtype)))
+        arrays = dict(views(layout.parameters, model.astype(self.dtype, copy=False)))
         arrays.update(views(layout.buffers, self.buffers.copy()))
         for name, integer_dtype in layout.integers.items():
             arrays[name] = np.array(np.rint(arrays[name]), integer_dtype)

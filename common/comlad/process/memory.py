@@ -114,6 +114,42 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
     return copy
 
 
+def is_large(length: int, dtype: DTypeLike) -> bool:
+    """Return True if vectors of this size come from the pool, because copies of them matter."""
+    return length * np.dtype(dtype).itemsize >= MAX_KEPT_BYTES
+
+
+def pooled(vector: NDArray[Any]) -> NDArray[Any]:
+    """Copy a large vector into the pool, so that `take_over` can later reuse its memory."""
+    if vector.nbytes < MAX_KEPT_BYTES:
+        return vector
+    copy = recycled(len(vector), vector.dtype)
+    copy[:] = vector
+    return copy
+
+
+def take_over(holder: list[NDArray[Any]]) -> bool:
+    """Make the vector `holder[0]` writable if it is from the pool, and nothing else refers to it.
+
+    Returns:
+        True if the caller may now modify `holder[0]`. In either case, it has the same values.
+    """
+    block = _lent_blocks.get(id(holder[0]))
+    if block is None:
+        return False
+    length = len(holder[0])
+    dtype = holder[0].dtype
+
+    # Drop the reference, and see whether the vector survives. Every view of it keeps it alive.
+    block.end_loan(holder[0])
+    survivor = weakref.ref(holder.pop())()
+    if survivor is not None:
+        holder.append(block.start_loan(survivor))
+        return False
+    holder.append(block.lend(length, dtype))
+    return True
+
+
 @dataclass(slots=True, eq=False)
 class _Block:
     """The memory of one large vector.
@@ -122,11 +158,13 @@ class _Block:
         memory: The bytes of the block.
         successor: The vector that `patched` derived from this block's contents, if there is one.
         changed: The only indices at which the successor differs from this block's contents.
+        loan: The finalizer that returns the block to the pool.
     """
 
     memory: NDArray[np.uint8]
     successor: weakref.ref[NDArray[Any]] | None = None
     changed: NDArray[Any] | None = None
+    loan: Any = None
 
     def precedes(self, vector: NDArray[Any] | None) -> bool:
         """Return True if this block contains `vector`, except at the indices `changed`."""
@@ -139,12 +177,20 @@ class _Block:
         # `.data` is a memoryview. With the array itself, numpy's views of the vector would refer
         # directly to the block, and would not keep the vector alive.
         vector: NDArray[Any] = np.frombuffer(self.memory.data, dtype, length)
+        return self.start_loan(vector)
+
+    def start_loan(self, vector: NDArray[Any]) -> NDArray[Any]:
+        """Return the block to the pool once this vector is freed."""
         key = id(vector)
         _lent_blocks[key] = self
-
-        finalizer = weakref.finalize(vector, lambda: _free_blocks.append(_lent_blocks.pop(key)))
-        finalizer.atexit = False  # at exit, a thread may still read the vector
+        self.loan = weakref.finalize(vector, lambda: _free_blocks.append(_lent_blocks.pop(key)))
+        self.loan.atexit = False  # at exit, a thread may still read the vector
         return vector
+
+    def end_loan(self, vector: NDArray[Any]) -> None:
+        """Keep the block out of the pool, even if this vector is freed."""
+        self.loan.detach()
+        del _lent_blocks[id(vector)]
 
 
 def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:

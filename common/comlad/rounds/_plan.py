@@ -19,6 +19,7 @@ from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
 from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
+from comlad.process.patches import BuiltOnRead
 from comlad.rng import RandomStream, server_generator
 from comlad.steps import StepState
 
@@ -64,12 +65,13 @@ class UpdateCache(NamedTuple):
 EMPTY_CACHE = UpdateCache({})
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class ServerState:
     """The server's state between two rounds."""
 
     round: int  # t, the number of closed rounds
-    model: Vector  # x_t, with the type of the problem's gradients and shape (Q,)
+    # x_t, with the type of the problem's gradients and shape (Q,).
+    model: BuiltOnRead = BuiltOnRead()  # noqa: RUF009 (a descriptor, not a default)
     estimator_states: Mapping[int, StateVectors] = field(default_factory=dict)  # by device id
     last_accepted: Mapping[int, LastAccepted] = field(default_factory=dict)  # empty if stateless
     aggregate: NDArray[np.float64] | None = None  # g_{t−1}, shape (Q,), if a stage needs it

@@ -11,7 +11,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import NO_ATTACHMENTS, Attachments, Buffer, Payload, mask_for, read_all
+from comlad.blocks import blocks
+from comlad.compression import (
+    NO_ATTACHMENTS,
+    Attachments,
+    Buffer,
+    Payload,
+    mask_for,
+    read_all,
+    read_encoded,
+)
 from comlad.coordinator import Coordinator, ReplyStatus, events
 from comlad.errors import MessageError, Status
 from comlad.method import Method, is_finite
@@ -194,7 +203,10 @@ class Replies:
         if has_mask_keys:  # the indices follow from the key, so replies omit them
             keys = [self.plan_of(device).mask_key(device) for device in devices]
             masks = [mask_for(compressor, width, key) for key in keys]
-        payloads = read_all(compressor, sent, width, masks)
+        if self.updates.accepts_encoded_values and len(sent) == 1:  # large replies are not batched
+            payloads = [read_encoded(compressor, sent[0], width, masks[0])]
+        else:
+            payloads = read_all(compressor, sent, width, masks)
 
         if len(payloads) == 1:  # a single vector may be too long to copy
             values = payloads[0].values
@@ -218,13 +230,13 @@ def read_buffers(data: bytes, like: NDArray[Any]) -> NDArray[Any]:
 @np.errstate(over="ignore", invalid="ignore")
 def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
     """Raise MessageError unless all values are finite in the type that the aggregator uses."""
-    for start in range(0, len(values), _BLOCK_VALUES):
-        block = values[start : start + _BLOCK_VALUES]
-        if block.itemsize > dtype.itemsize:
-            block = block.astype(dtype)
-        if not is_finite(block):
-            position = start + int(np.isfinite(block).argmin())  # the first non-finite value
-            value = values[position]
+    for block in blocks(len(values), _BLOCK_VALUES):
+        received = values[block]
+        rounded = received.astype(dtype) if received.itemsize > dtype.itemsize else received
+        if not is_finite(rounded):
+            offset = int(np.isfinite(rounded).argmin())  # the first non-finite value
+            position = block.start + offset
+            value = received[offset]
             problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
             reason = f"value {position} of the reply {problem} ({value})"
             raise MessageError(reason, key="values", code="not-finite")

@@ -53,6 +53,8 @@ class Updates(ABC):
         collector: Receives the decoded payloads.
     """
 
+    accepts_encoded_values = False  # True if `collector` takes payloads that stay compressed
+
     def __init__(self, method: Method, cohort: Cohort, plans: Plans, collector: Collector) -> None:
         self._method = method
         self._cohort = cohort
@@ -125,6 +127,7 @@ class FreshUpdates(Updates):
         mask_key = plans[cohort.round].common_mask_key
         collector = method.aggregator.new_collector(cohort.devices, mask_key)
         super().__init__(method, cohort, plans, collector)
+        self.accepts_encoded_values = method.aggregator.accepts_encoded_values
 
     def store(self, state: ServerState) -> ServerState:
         return state

@@ -22,6 +22,7 @@ from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
 from comlad.method import Extras, Failure, FailureReason, Method, TrainedModel
 from comlad.network import Fleet
+from comlad.process.memory import pooled
 from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
@@ -76,6 +77,10 @@ class Job(Protocol):
     @property
     def evaluation(self) -> Evaluation:
         """The [evaluation] table."""
+
+    @property
+    def evaluates_on_server(self) -> bool:
+        """False if `evaluate` never returns a metric."""
 
     @property
     def samples(self) -> Mapping[int, int]:
@@ -149,7 +154,7 @@ class Session:
 
         if snapshot is None:
             self.coordinator = job.coordinator()
-            model = job.initial_model()
+            model = pooled(job.initial_model())
             self.totals = Totals(self.method.device_count)
             sent = self.method.downlink.start(model, saved={})
             self.state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
@@ -403,6 +408,8 @@ class Session:
 
     def is_evaluation_due(self, closed: ClosedRound) -> bool:
         """Return True if the model after this round is due for evaluation."""
+        if not self._job.evaluates_on_server:
+            return False
         rounds = closed.state.round
         is_last = rounds == self.rounds or self._stops_early
         is_rolled_back = closed.state.discarded > closed.opened.discarded

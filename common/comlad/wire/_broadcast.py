@@ -16,6 +16,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.blocks import blocks
 from comlad.compression import Buffer, encode_indices
 from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.rounds import RoundPlan
@@ -81,7 +82,7 @@ class Broadcast:
 
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
-        if previous is not None:
+        if previous is not None and _may_save_bytes(plan, previous, downlink):
             change = _encode_shared(plan, downlink, previous)
             if total_size(change.pieces) < total_size(self._full.pieces):
                 self._changes[previous.plan_id] = change
@@ -235,6 +236,22 @@ def _change_field(base_plan_id: int, indices: bytes, values: Buffer, dtype: str)
         pieces += as_field(pb.ModelChange.INDICES_FIELD_NUMBER, [indices])
     pieces += as_field(pb.ModelChange.DESCRIPTOR.fields_by_name[dtype].number, [values])
     return as_field(pb.Round.MODEL_CHANGE_FIELD_NUMBER, pieces)
+
+
+def _may_save_bytes(plan: RoundPlan, base: RoundPlan, downlink: Downlink) -> bool:
+    """Return False if too many coordinates have changed for a delta to be shorter than the model.
+
+    Building a delta of nearly all coordinates would take six times the model's memory.
+    """
+    bits = np.dtype(f"u{plan.model.itemsize}")
+    new = plan.model.view(bits)
+    old = base.model.view(bits)
+    changed = sum(int(np.count_nonzero(new[block] != old[block])) for block in blocks(len(new)))
+
+    value_bytes = np.dtype(downlink.dtype or bits).itemsize
+    min_index_bytes = changed // 8  # a Rice code takes at least one bit per index
+    # The delta's own fields take more bytes than a shorter length prefix can save.
+    return changed * value_bytes + min_index_bytes < len(new) * value_bytes
 
 
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:

@@ -155,3 +155,34 @@ def test_rejects_nan_at_the_end_of_a_long_vector() -> None:
         replies.accept(0, np.append(np.zeros(2**20), np.nan).tobytes(), b"")
 
     assert str(2**20) in str(caught.value)
+
+
+@pytest.mark.parametrize("sparsifier", [[], [{"kind": "round-robin", "keep": 0.3}]])
+def test_compressed_replies_give_the_model_of_decoded_ones(
+    sparsifier: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> tuple[bool, list[bytes]]:
+        prepared = experiment(
+            2000,
+            compressor=[*sparsifier, {"kind": "chunk-quantization", "chunk": 16}],
+            estimator={"kind": "plain", "biased": True},
+            aggregator={"kind": "trimmed-mean"},
+            downlink={"bits": 2},
+        )
+        models = [state.model.tobytes() for state, _ in simulate(prepared)]
+        return prepared.method.aggregator.accepts_encoded_values, models
+
+    was_encoded, expected = run()
+    monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
+
+    assert not was_encoded
+    assert run() == (True, expected)
+
+
+def test_rows_with_32_bit_indices_can_be_read_beyond_their_range() -> None:
+    indices = np.array([2**31 - 1], np.int32)
+    rows = Rows([(indices, np.ones(1))], 2**33, np.dtype(np.float64))
+
+    assert rows[:, 2**31 - 1 : 2**31 + 1].tolist() == [[1, 0]]
+    assert rows[:, 2**32 : 2**32 + 2].tolist() == [[0, 0]]
