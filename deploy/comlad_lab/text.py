@@ -149,6 +149,7 @@ def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterab
         yield "hosts", [text]
     if parts := summary.get("network", {}).get("round_seconds"):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
+    yield "busy", _describe_utilization(summary.get("utilization"))
     restarts = [Restart.from_event(entry) for entry in summary.get("resumed", ())]
     yield "resumed", [f"repeated {each.repeated_rounds()}" for each in restarts if each.again]
     yield "script", _describe_script_history(summary.get("script_history", ()))
@@ -215,6 +216,12 @@ def _describe_staleness(devices: Mapping[str, Any]) -> Iterator[str]:
     elif len(devices) > len(stragglers):
         subject = "the others" if stragglers else "all devices"
         yield f"{subject} were on time in every round"
+
+
+def _describe_utilization(share: float | None) -> list[str]:
+    if share is None:
+        return []
+    return [f"the median device reports that it computed {share:.0%} of the time"]
 
 
 def _describe_time_budget(summary: Mapping[str, Any]) -> Iterator[str]:

@@ -72,6 +72,7 @@ from comlad_device._rpc import (
 )
 from comlad_device._state_files import StateFiles, open_state_files
 from comlad_device._unused import UnusedLog
+from comlad_device._utilization import UtilizationMeter
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
 from comlad_device.script import OutdatedScriptError, RunFacts, ScriptProcess
 
@@ -167,6 +168,7 @@ class Client:
     _assignment: Assignment | None = None  # a round whose computation has not begun
     _pending: PendingReply = field(default_factory=PendingReply)
     _ahead: TrainingAhead = field(default_factory=TrainingAhead)
+    _utilization: UtilizationMeter = field(default_factory=UtilizationMeter)
     _unused: UnusedLog = field(default_factory=UnusedLog)
     _checkpoints: Collection[int] = ()  # the rounds from which the server can resume
     _own_data: OwnData | None = None
@@ -375,7 +377,7 @@ class Client:
                 logger.info("discarding the training ahead for round %d", ahead.assignment.round)
                 ahead = None
             overlaps = group.method.start.overlaps
-            compute = partial(self._compute, group, assignment, states, ahead)
+            compute = partial(self._timed_compute, group, assignment, states, ahead)
             may_block = overlaps or group.method.local.evaluator is not None
             reply = self._pending.start(assignment, compute, may_block=may_block)
             if overlaps:
@@ -601,6 +603,7 @@ class Client:
             self.final.check_run(run.run_id)
             self.final.reset()
         self._history = StateHistory()
+        self._utilization = UtilizationMeter()
         self._close_files()
 
         self._committed = None
@@ -683,6 +686,21 @@ class Client:
                 self.script.result()
         own_states = {device: states[device] for device in group.devices}
         return TrainedAhead(predicted, own_states, result, seconds=time.monotonic() - started)
+
+    def _timed_compute(
+        self,
+        group: DeviceGroup,
+        assignment: Assignment,
+        before: DeviceStates,
+        ahead: TrainedAhead | None,
+    ) -> Computed:
+        """Call `_compute`, and add the report on the time spent computing if one is due."""
+        started = time.monotonic()
+        computed = self._compute(group, assignment, before, ahead)
+        seconds = time.monotonic() - started
+        if ahead is not None:
+            seconds += ahead.seconds
+        return computed._replace(utilization=self._utilization.reply_computed(seconds))
 
     def _compute(
         self,

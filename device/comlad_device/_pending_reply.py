@@ -26,11 +26,13 @@ class Computed(NamedTuple):
         payloads: The payload of each participating device.
         report: The encoded Report that is sent before the payloads, or empty.
         declined: The encoded Declined if the server should not wait for an update, or empty.
+        utilization: The encoded Utilization, if one is due.
     """
 
     payloads: _Payloads = ()
     report: bytes = b""
     declined: bytes = b""
+    utilization: bytes = b""
 
 
 # A computation runs in a thread if the previous one took longer than this. The process can then
@@ -63,6 +65,7 @@ class PendingReply:
         self._reply: _StartedReply | None = None
         self._stream: TrainStream | None = None  # on which the latest reply was sent
         self._sending = asyncio.Lock()
+        self._has_sent_utilization = False  # for the latest reply
         # The duration of the last computation. Rounds that use all samples (`full_round`) take
         # longer, so they are timed separately.
         self._last_duration_s: dict[bool, float] = {}
@@ -102,6 +105,7 @@ class PendingReply:
 
         without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
         self._reply = _StartedReply(without_model, computation)
+        self._has_sent_utilization = False
         return computation
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
@@ -126,6 +130,9 @@ class PendingReply:
             self._reply = None  # so that `discard` does not raise it again
         computed = computation.result()
 
+        if computed.utilization and not self._has_sent_utilization:
+            self._has_sent_utilization = True
+            await stream.write([computed.utilization])
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
         if computed.declined:

@@ -21,8 +21,10 @@ from comlad.wire import (
     encode_finished,
     ends_reply,
     is_empty_reply,
+    is_utilization,
     parse_declined,
     parse_report,
+    parse_utilization,
     starts_with_event,
 )
 from comlad_server._device_claims import Claims
@@ -95,6 +97,10 @@ class Connections:
         owed = self.dispatcher.owed_by(stream.devices)
         if owed is not None and data == WORKING:  # not counted, since it depends on timing
             self.dispatcher.working(owed)
+            return
+        if owed is not None and is_utilization(data) and not owed.has_utilization:  # likewise
+            owed.has_utilization = True
+            self.sites.notes.add_utilization(stream.devices, parse_utilization(data))
             return
         if owed is not None and starts_with_event(data, "declined"):
             self._decline(owed, parse_declined(data))

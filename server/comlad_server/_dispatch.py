@@ -32,6 +32,7 @@ class ExchangeTraffic:
     broadcast: Broadcast | None  # None once a download can no longer continue
     up_bytes: int = 0  # the size of the reply's messages so far
     working_messages: int = 0
+    has_utilization: bool = False  # a process may report it once per exchange
 
     def max_bytes(self, method: Method) -> int:
         """The number of bytes that may count as progress.

@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DECLINED, WORKING, ends_reply
+from comlad.wire import DECLINED, WORKING, ends_reply, is_utilization
 from simulator.network import Call
 
 
@@ -45,7 +45,7 @@ class Attacker:
 
 def _kind_of(message: bytes) -> str:
     """The name of a message's event. The last chunk of a reply counts as the reply."""
-    if message in (WORKING, DECLINED):
+    if message in (WORKING, DECLINED) or is_utilization(message):
         return "notice"
     event = str(pb.TrainRequest.FromString(message).WhichOneof("event"))
     return "reply" if event == "chunk" and ends_reply(message) else event

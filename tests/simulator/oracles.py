@@ -33,6 +33,7 @@ from comlad_device.script import ScriptError
 from comlad_server.run_file import RUN_FILE
 from simulator.machine import is_alive, now
 from simulator.members import MemberOracle
+from simulator.overlap import StartOracle
 from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
 from simulator.site_states import StateOracle
@@ -76,6 +77,7 @@ class Oracles:
         self.states = StateOracle(partial(self._violate, "site state"))
         self.facts = FactsOracle(partial(self._violate, "run facts"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
+        self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._devices = devices
         self._trace = trace
         self._attackers = scenario.attackers
@@ -113,6 +115,7 @@ class Oracles:
 
     def may_lose_state(self, site: Site) -> None:
         self.states.may_lose(site.devices)
+        self._starts.may_lose(site.devices)
         if "audit" in self.scenario.tables:
             self._may_be_suspended.update(site.devices)
 
@@ -274,6 +277,7 @@ class Oracles:
         # An asynchronous round caches its updates even if it makes no step.
         keeps_updates = not skipped or self._devices.max_staleness > 0
         self.states.closed(round.number, round.replies if keeps_updates else {}, self._last_model)
+        self._starts.closed(round.number, {} if skipped else round.replies)
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
@@ -315,6 +319,9 @@ class Oracles:
             ]
             if not updates:
                 self._violate("promise 2", f"device {device} counts without a recent update")
+            elif self.scenario.overlaps:
+                bases = self._bases[device, updates[-1]]
+                self._starts.check(number, device, bases, self._models)
             elif allowed.isdisjoint(self._bases[device, updates[-1]]):
                 self._violate("promise 2", f"device {device}'s update is from a different model")
 

@@ -23,7 +23,7 @@ from comlad.attacks import ATTACKS
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, prepare
-from comlad.rounds import Assignment, DeviceGroup, DeviceStates
+from comlad.rounds import NO_STATE, Assignment, DeviceGroup, DeviceStates
 from comlad.runs import check_skipped_rounds
 from comlad_device._ahead import TrainedAhead
 from comlad_device._client import Client
@@ -234,7 +234,8 @@ class Device(Program):
     async def _run(self) -> bool:
         site = self.site
         scenario = self._oracles.scenario
-        has_state = site.keeps_state or scenario.tables["estimator"]["kind"] != "plain"
+        has_estimator = scenario.tables["estimator"]["kind"] != "plain"
+        has_state = site.keeps_state or has_estimator or scenario.overlaps
         scripts = _Launcher(site, self._oracles)
         client = _Client(
             server=_ADDRESS,
@@ -293,16 +294,26 @@ class _Client(Client):
         ahead: TrainedAhead | None = None,
     ) -> Computed:
         self.device.log(f"computes round {assignment.round}")
-        self.slowdown = Slowdown(step_seconds=self.device.compute_s)
+        self.slowdown = Slowdown(
+            step_seconds=self.device.compute_s / group.method.local.settings.steps
+        )
         computed = super()._compute(group, assignment, before, ahead)
 
-        model = self.script.trained_from if isinstance(self.script, _Script) else assignment.model
-        for device, payload in zip(group.devices, computed.payloads, strict=True):
+        script = self.script
+        states = [before.get(device, NO_STATE).estimator for device in group.devices]
+        batch = group.method.start.add_to(group.tasks(assignment), states)
+        if ahead is not None and ahead.result is not None:
+            models = [gradient.model for gradient in ahead.result[0]]
+        else:
+            models = [batch.of_device(slot).model for slot in range(len(states))]
+
+        for slot, device in enumerate(group.devices):
+            payload = computed.payloads[slot]
             if payload is None:
                 continue
             update = bytes(payload.value_bytes)
+            model = script.trained_from if isinstance(script, _Script) else models[slot]
             self.oracles.device_computed(device, update, model)
-            script = self.script
             if not isinstance(script, _Script):
                 continue
             self.oracles.facts.trained(device, update, script.known_facts)

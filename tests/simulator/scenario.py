@@ -72,6 +72,10 @@ class Scenario:
         return bool(self.tables["problem"]["kind"] == "external")
 
     @property
+    def overlaps(self) -> bool:
+        return "overlap" in self.devices
+
+    @property
     def attackers(self) -> set[int]:
         return {device for site in self.sites if not site.is_honest for device in site.devices}
 
@@ -106,6 +110,8 @@ def draw_scenario(seed: int) -> Scenario:
         tables |= _draw_script_method(rng)
     else:
         tables |= _draw_built_in_method(rng, devices, dimension)
+
+    _draw_overlap(Random(f"overlap {seed}"), tables)
 
     attackers = rng.sample(range(devices["count"]), devices["tolerate"])
     if attackers and rng.random() < 0.2:
@@ -190,6 +196,17 @@ def _draw_built_in_method(rng: Random, devices: _Table, dimension: int) -> _Tabl
     if can_audit and rng.random() < 0.4:
         tables["audit"] = {"per_round": 1, "closing": rng.randint(0, 2)}
     return tables
+
+
+def _draw_overlap(rng: Random, tables: _Table) -> None:
+    """Switch on overlap in some of the experiments that allow it."""
+    devices = tables["devices"]
+    conflicts = "audit" in tables or "per_round" in devices or "max_staleness" in devices
+    if conflicts or rng.random() >= 0.35:
+        return
+    devices["overlap"] = True
+    if tables["problem"]["kind"] != "external":
+        tables["local"] = {"steps": 2}
 
 
 def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:

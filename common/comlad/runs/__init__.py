@@ -62,6 +62,7 @@ from comlad.runs._totals import (
     describe_membership_change,
     staleness_advice,
 )
+from comlad.runs._utilization import Utilization
 
 __all__ = [
     "BYTE_UNITS",
@@ -95,6 +96,7 @@ __all__ = [
     "SiteTotals",
     "Totals",
     "Traffic",
+    "Utilization",
     "check_skipped_rounds",
     "describe_audits",
     "describe_covered",

@@ -17,6 +17,7 @@ from comlad.errors import ConfigError
 from comlad.method import Failure, FailureReason
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
+from comlad.runs._utilization import Utilization
 
 # For each measurement, one number per device; None if the reply was not accepted or the number is
 # not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is
@@ -300,6 +301,7 @@ class RoundRecord:
             only in `participation`.
         versions: The script version of each device whose version is new or has changed.
         weights: The aggregation weight of each device; empty unless any weight has changed.
+        utilization: The computing time that each device has reported in this round.
     """
 
     round: int
@@ -325,6 +327,7 @@ class RoundRecord:
     failures: Mapping[int, Failure] = field(default_factory=dict)
     versions: Mapping[int, str] = field(default_factory=dict)
     weights: Mapping[int, int] = field(default_factory=dict)
+    utilization: Mapping[int, Utilization] = field(default_factory=dict)
 
     def replies_by_kind(self, device_count: int) -> dict[str, Collection[int]]:
         """The device ids for each kind of reply. Only "stray" may contain an id more than once."""
@@ -358,6 +361,7 @@ class RoundRecord:
             "failures": _with_string_keys(failures),
             "script_versions": _with_string_keys(self.versions),
             "weights": _with_string_keys(self.weights),
+            "utilization": _with_string_keys(self.utilization),
             "suspects": list(self.suspects),
             "staleness": _with_string_keys(self.staleness),
             "stray": [list(message) for message in self.stray],
@@ -404,6 +408,10 @@ class RoundRecord:
             failures=failures,
             versions=_with_int_keys(line.get("script_versions", {})),
             weights=_with_int_keys(line.get("weights", {})),
+            utilization={
+                int(device): Utilization(*seconds)
+                for device, seconds in line.get("utilization", {}).items()
+            },
             **verbatim,
         )
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from comlad.method import Failure, FailureReason
 from comlad.runs._records import RoundRecord
+from comlad.runs._utilization import Utilization
 
 
 class LatestFailure(NamedTuple):
@@ -52,6 +53,7 @@ class SiteTotals:
         self.discarded: dict[int, int] = {}  # the counted rounds that rollbacks have removed
         self.missed: dict[int, int] = {}  # the steps that lacked its update since it last counted
         self.disconnected: set[int] = set()  # in the last round
+        self.utilization: dict[int, Utilization] = {}
         # Only an audited run can be rolled back, so other runs keep no history.
         self._history: list[_Span] = []
 
@@ -61,6 +63,8 @@ class SiteTotals:
             self.set_version(device, version, record.round)
         if record.weights:
             self.weights = dict(record.weights)
+        for device, reported in record.utilization.items():
+            self.utilization[device] = reported.plus(self.utilization.get(device, Utilization()))
 
         failures = dict(_failures_in(record))
         for device, failure in failures.items():
@@ -119,6 +123,8 @@ class SiteTotals:
             totals.version_changes[device] = VersionChange(*change)
         for device, failure in table["failures"]:
             totals.failures[device] = LatestFailure(*failure)
+        for device, seconds in table.get("utilization", ()):
+            totals.utilization[device] = Utilization(*seconds)
         return totals
 
     def _add_step(

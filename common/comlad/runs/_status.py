@@ -12,6 +12,7 @@ from comlad.runs._printable import printable
 from comlad.runs._records import Finding, RollbackRecord
 from comlad.runs._sites import SiteRow, SiteTable
 from comlad.runs._totals import Totals
+from comlad.runs._utilization import Utilization, median_share
 
 
 class RunState(StrEnum):
@@ -37,6 +38,7 @@ class DeviceStatus(NamedTuple):
     claimed: Mapping[str, Any] = MappingProxyType({})  # its self-reported counts and metrics
     distance: float | None = None  # between its last measured update and the aggregate
     seconds: float | None = None  # the response time of that update
+    utilization: float | None = None  # the share of its time that it reports to spend computing
     mismatched_build: str = ""  # its build, if its floating-point results differ from the server's
     caught: str = ""  # when and why an audit excluded it
     # The next four are None in a synchronous run. Rounds without a step are left out.
@@ -75,6 +77,7 @@ class RunStatus(NamedTuple):
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
     site_warnings: tuple[str, ...]  # about different script versions and missing sites
+    utilization: float | None = None  # the median of the devices' values
 
     @classmethod
     def from_totals(
@@ -116,6 +119,7 @@ class RunStatus(NamedTuple):
             certificates={},
             coverage={SITE_PREFIX + name: covered for name, covered in sites.coverage().items()},
             site_warnings=tuple(sites.warnings(is_over=is_over)),
+            utilization=median_share(totals.site_totals.utilization.values()),
         )
 
     @property
@@ -163,6 +167,7 @@ def _device_status(totals: Totals, site: SiteRow, caught: str) -> DeviceStatus:
         claimed=dict(totals.claimed[device]),
         distance=totals.measured["distance"][device],
         seconds=totals.measured["seconds"][device],
+        utilization=totals.site_totals.utilization.get(device, Utilization()).share,
         mismatched_build=printable(totals.mismatched_builds.get(str(device), "")),
         caught=printable(caught),
     )

@@ -13,6 +13,7 @@ from comlad.runs._coverage import reporters_of
 from comlad.runs._metrics import Metrics, SiteReport, site_metrics
 from comlad.runs._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
 from comlad.runs._site_totals import SiteTotals
+from comlad.runs._utilization import median_share
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.
@@ -223,6 +224,9 @@ class Totals:
         transport_overhead = overhead(self.bytes, self.framing)
         if transport_overhead:
             result["overhead"] = transport_overhead
+        share = median_share(self.site_totals.utilization.values())
+        if share is not None:
+            result["utilization"] = share
         result["accepted"] = sum(self.replies["accepted"])
         result["faults"] = {**self.faults, "by_device": faults_by_device}
         return result

@@ -472,6 +472,7 @@ class Session:
             failures=closed.notes.failures,
             versions=closed.notes.versions,
             weights=closed.notes.weights,
+            utilization=closed.notes.utilization,
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from comlad.coordinator import Cohort, Coordinator, ReplyStatus
 from comlad.method import Failure, FailureReason
-from comlad.runs import SiteTotals
+from comlad.runs import SiteTotals, Utilization
 
 
 class RoundNotes(NamedTuple):
@@ -14,6 +14,7 @@ class RoundNotes(NamedTuple):
     failures: Mapping[int, Failure] = {}
     versions: Mapping[int, str] = {}
     weights: Mapping[int, int] = {}
+    utilization: Mapping[int, Utilization] = {}
 
 
 class SiteNotes:
@@ -28,10 +29,16 @@ class SiteNotes:
         self._recorded_versions = dict(recorded.versions)
         self._recorded_weights: Mapping[int, int] = recorded.weights
         self._failures: dict[int, Failure] = {}
+        self._utilization: dict[int, Utilization] = {}
 
     def add_failures(self, failures: Mapping[int, Failure]) -> None:
         """Note the failures of some devices. Only a device's latest failure in a round is kept."""
         self._failures.update(failures)
+
+    def add_utilization(self, devices: Collection[int], reported: Utilization) -> None:
+        """Note the computing time that the process of these devices has reported."""
+        for device in devices:
+            self._utilization[device] = reported.plus(self._utilization.get(device, Utilization()))
 
     def take(
         self, cohort: Cohort, coordinator: Coordinator, lost_state: Collection[int]
@@ -48,7 +55,9 @@ class SiteNotes:
 
         versions = self._new_versions()
         self._recorded_versions.update(versions)
-        return RoundNotes(failures, versions, self._take_new_weights(coordinator))
+        utilization = self._utilization
+        self._utilization = {}
+        return RoundNotes(failures, versions, self._take_new_weights(coordinator), utilization)
 
     def add_unrecorded(self, totals: SiteTotals, round: int | None) -> None:
         """Add the notes since the last round to `totals`; `round` is None if no round follows."""

@@ -66,6 +66,7 @@ from comlad.wire._uplink import (
     reply_size,
     transport_bound,
 )
+from comlad.wire._utilization import encode_utilization, is_utilization, parse_utilization
 from comlad.wire._welcome import (
     Welcome,
     decode_welcome,
@@ -116,11 +117,13 @@ __all__ = [
     "encode_scaled_problem",
     "encode_state_request",
     "encode_unused",
+    "encode_utilization",
     "encode_welcome",
     "ends_reply",
     "estimator_state_bound",
     "is_empty_reply",
     "is_run_id",
+    "is_utilization",
     "is_version",
     "parse_declined",
     "parse_failure",
@@ -130,6 +133,7 @@ __all__ = [
     "parse_request",
     "parse_response",
     "parse_state_chunk",
+    "parse_utilization",
     "reply_bound",
     "reply_messages",
     "reply_size",

@@ -31,7 +31,9 @@ _PARTS_CAPTION = (
     "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
     "and upload: the link is busy. Latency: one round trip. Stalls: the link is idle during a "
     "transfer, as in TCP slow start, loss recovery or an outage. Server: aggregation. Other: the "
-    "rest of the round, such as waiting for other devices."
+    "rest of the round, such as waiting for other devices. Busy: the share of its time that the "
+    "median device reports to spend computing. With overlap, this includes the computation during "
+    "transfers, which the other columns do not show."
 )
 
 # Maps each setting that a figure's heading mentions to the phrase that mentions it.
@@ -388,7 +390,7 @@ def parts_table(results: StudyResults) -> tuple[Table, str]:
         if parts:
             total = fmean(run.seconds[-1] / run.rounds[-1] for run in runs)
             milliseconds = [f"{1000 * seconds:,.0f}" for seconds in (total, *parts)]
-            rows.append([*labels, *milliseconds])
+            rows.append([*labels, *milliseconds, _utilization_cell(runs)])
         if any(run.is_distorted for run in runs):
             distorted.append(", ".join(labels))
 
@@ -399,7 +401,12 @@ def parts_table(results: StudyResults) -> tuple[Table, str]:
         )
 
     axes = list(results.study.axes)
-    return Table([*axes, "round", *ROUND_PARTS], rows, text_columns=len(axes)), text
+    return Table([*axes, "round", *ROUND_PARTS, "busy"], rows, text_columns=len(axes)), text
+
+
+def _utilization_cell(runs: Sequence[RunResult]) -> str:
+    shares = [run.utilization for run in runs if run.utilization is not None]
+    return f"{fmean(shares):.0%}" if shares else "–"
 
 
 def mean_parts(runs: Sequence[RunResult]) -> list[float]:

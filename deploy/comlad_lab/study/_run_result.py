@@ -94,6 +94,7 @@ class RunResult:
             It is counted only if audits are on.
         traffic: The cumulative bytes in both directions, at the outermost measured protocol layer.
         round_seconds: On emulated links, maps each part of a round to its mean duration.
+        utilization: The median share of their time that devices reported to spend computing.
         is_distorted: Whether the link emulator could not keep up, so that times may be too long.
         is_simulated: Whether `seconds` is simulated rather than measured.
         closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
@@ -119,6 +120,7 @@ class RunResult:
     subset_gradients: int = 0
     traffic: Sequence[int] = ()
     round_seconds: Mapping[str, float] = field(default_factory=dict)
+    utilization: float | None = None
     is_distorted: bool = False
     is_simulated: bool = False
     closed: int = 0
@@ -455,6 +457,7 @@ class Evaluations:
             added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
             subset_gradients=sum(audit.get("subset_gradients", {}).values()),
             round_seconds=network.get("round_seconds", {}),
+            utilization=summary.get("utilization"),
             is_distorted=network.get("is_distorted", False),
             is_simulated="simulated_seconds" in summary,
             closed=summary["rounds"],

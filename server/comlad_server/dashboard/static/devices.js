@@ -124,6 +124,13 @@ const COLUMNS = [
   DISTANCE,
   { name: 'Reply time', value: (device) => device.seconds, text: milliseconds, isNumber: true },
   {
+    name: 'Computing',
+    hint: 'The share of its time that the site spends computing, as it reported it',
+    value: (device) => device.utilization,
+    text: (value) => (hasValue(value) ? percent(value, 0) : '–'),
+    isNumber: true,
+  },
+  {
     name: 'Share counted',
     hint: 'The share of the rounds whose step used an update from this device',
     value: (device) => device.counted,

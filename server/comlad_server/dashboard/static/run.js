@@ -108,6 +108,7 @@ function renderTotals(status) {
   const texts = {
     'Training time': duration(status.seconds),
     Speed: speed && Number.isFinite(speed) ? `${number(speed, 3)} rounds/s` : '–',
+    'Time computing': hasValue(status.utilization) ? percent(status.utilization, 0) : '–',
     Devices: isOver(state) || devices[0].connected === null
       ? count(devices.length) : `${count(connected)} of ${count(devices.length)} connected`,
     'Sent by devices': bytes(status.bytes.up.message),
