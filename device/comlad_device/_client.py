@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 
 import grpc
 import grpc.aio
+import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
@@ -381,7 +382,8 @@ class Client:
             may_block = overlaps or group.method.local.evaluator is not None
             reply = self._pending.start(assignment, compute, may_block=may_block)
             if overlaps:
-                train = partial(self._train_ahead, group, assignment, joined.welcome.rounds)
+                without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
+                train = partial(self._train_ahead, group, without_model, joined.welcome.rounds)
                 self._ahead.follow(reply, train)
         self._assignment = None
         await self._pending.send(stream)

@@ -1,4 +1,4 @@
-"""Bugs that the product once had. Putting one back shows that the simulator would find it."""
+"""Bugs that the product had, or could have. Putting one in shows that the simulator finds it."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -12,6 +12,7 @@ from comlad.coordinator._final import FinalWait
 from comlad.coordinator._roster import MutableRoster
 from comlad.coordinator._start import StartPolicy
 from comlad.coordinator._stragglers import DelayAccount
+from comlad.method import OverlappedStart
 from comlad.wire import parse_ready
 from comlad_device.script import ScriptProcess
 from comlad_device.script._facts import FactReader
@@ -133,6 +134,17 @@ def _retired_update_stays_cached() -> _Patch:
     return patch.object(Coordinator, "_usable_cache", usable_cache)
 
 
+def _start_of_older_round() -> _Patch:
+    """With overlap, a device uses its saved start even if it has missed rounds since."""
+    original = OverlappedStart.add_to
+
+    def add_to(stage: OverlappedStart, batch: Any, states: Any) -> Any:
+        current = {"start_round": [batch.round]}
+        return original(stage, batch, [state and {**state, **current} for state in states])
+
+    return patch.object(OverlappedStart, "add_to", add_to)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -150,4 +162,5 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "result-of-older-settings": _result_of_older_settings,
     "outdated-script-continues": _outdated_script_continues,
     "script-enters-next-run": _script_enters_next_run,
+    "start-of-older-round": _start_of_older_round,
 }
