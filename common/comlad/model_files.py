@@ -8,12 +8,11 @@ from typing import Any
 
 import numpy as np
 import tomli_w
-from safetensors import SafetensorError
-from safetensors.numpy import save_file
 
 from comlad.estimators import Vector
 from comlad.files import replacing
 from comlad.problems import PROBLEMS, Objective, Problem
+from comlad.tensor_files import write_tensors
 
 __all__ = ["BEST", "EXPORTED", "write_model_directory", "write_network"]
 
@@ -75,9 +74,4 @@ def write_network(export: Path, objective: Objective, model: Vector, mode_of: Pa
         for weights in export.glob("*.safetensors"):  # these are created with mode 600
             shutil.copymode(mode_of, weights)
     elif arrays := objective.named_arrays(model):
-        path = export.with_name("model.safetensors")
-        try:
-            save_file(dict(arrays), path)  # unlike `save`, it does not copy the model
-        except SafetensorError as error:
-            raise OSError(str(error)) from error
-        shutil.copymode(mode_of, path)
+        write_tensors(export.with_name("model.safetensors"), arrays)

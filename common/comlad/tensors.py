@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.config import read_file
 from comlad.errors import ConfigError
+from comlad.tensor_files import TensorFiles, write_tensors
 
 # This regular expression matches the names of normalization statistics.
 BUFFERS = (
@@ -32,22 +32,6 @@ _METADATA_KEY = "comlad"
 _KEEP_LOCAL_HINT = (
     "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
 )
-# The numpy dtype for each dtype of the safetensors format.
-_DTYPES = {
-    "BOOL": "?",
-    "BF16": "<u2",  # numpy has no bfloat16, so `_decode_tensor` converts the bits
-    "F16": "<f2",
-    "F32": "<f4",
-    "F64": "<f8",
-    "I8": "<i1",
-    "I16": "<i2",
-    "I32": "<i4",
-    "I64": "<i8",
-    "U8": "<u1",
-    "U16": "<u2",
-    "U32": "<u4",
-    "U64": "<u8",
-}
 
 Array = NDArray[Any]
 Shapes = Mapping[str, tuple[int, ...]]
@@ -150,18 +134,31 @@ def save_tensors(
         buffers: The names of the tensors that are buffers.
         frozen: The checksum of the frozen tensors, or None if it is unknown.
     """
-    from safetensors.numpy import save
-
     metadata: dict[str, Any] = {"buffers": sorted(buffers), "frozen": frozen}
     half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
     if half_precision:  # the file itself has float32 instead of bfloat16
         metadata["half_precision"] = half_precision
-    arrays = {name: np.array(to_numpy(tensor), order="C") for name, tensor in tensors.items()}
-    path.write_bytes(save(arrays, {_METADATA_KEY: json.dumps(metadata)}))
+    write_tensors(path, _Converted(tensors), {_METADATA_KEY: json.dumps(metadata)})
 
 
-def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
-    """Read a safetensors file, and return its layout and its arrays by name.
+class _Converted(Mapping[str, Array]):
+    """Converts each tensor to numpy only when it is looked up."""
+
+    def __init__(self, tensors: Mapping[str, Any]) -> None:
+        self._tensors = tensors
+
+    def __getitem__(self, name: str) -> Array:
+        return to_numpy(self._tensors[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)
+
+
+def read_tensors(path: Path) -> tuple[Layout, TensorFiles]:
+    """Check a model's safetensors files, and return its layout and its arrays by name.
 
     A file from `save_tensors` lists its buffers. For any other file, `is_buffer` selects them.
 
@@ -169,17 +166,21 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
         ConfigError: The file is unreadable, has no parameters, or has values that are not finite or
             that the flat vectors cannot represent.
     """
-    arrays, metadata = _read_safetensors(path)
-    default_buffers = [name for name, array in arrays.items() if is_buffer(name, array)]
-    buffer_names = metadata.get("buffers", default_buffers)
-    buffers = {name: array.shape for name, array in arrays.items() if name in buffer_names}
-    parameters = {name: array.shape for name, array in arrays.items() if name not in buffers}
+    arrays = TensorFiles(path)
+    stored = arrays.stored
+    metadata = _own_metadata(arrays)
+    default_buffers = [name for name, tensor in stored.items() if is_buffer(name, tensor)]
+    buffer_names = set(metadata.get("buffers", default_buffers))
+    buffers = {name: tensor.shape for name, tensor in stored.items() if name in buffer_names}
+    parameters = {name: tensor.shape for name, tensor in stored.items() if name not in buffers}
+    for name, array in arrays.items():
+        _require_finite(name, array)
     if not total_size(parameters):
         raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
 
-    parameter_dtypes = {arrays[name].dtype for name in parameters}
+    parameter_dtypes = {stored[name].dtype for name in parameters}
     dtype = np.result_type(np.float32, *parameter_dtypes)
-    integers = {name: arrays[name].dtype.name for name in buffers if arrays[name].dtype.kind != "f"}
+    integers = {name: stored[name].dtype.name for name in buffers if stored[name].dtype.kind != "f"}
     for name, integer_dtype in integers.items():
         round_trip = arrays[name].astype(dtype).astype(integer_dtype)
         if (round_trip != arrays[name]).any():
@@ -187,7 +188,7 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
             raise ConfigError(message, code="wrong-type")
 
     half_precision = parameters.keys() & metadata["half_precision"]
-    half_precision_size = sum(arrays[name].size for name in half_precision)
+    half_precision_size = sum(prod(parameters[name]) for name in half_precision)
     layout = Layout(
         parameters=parameters,
         buffers=buffers,
@@ -199,23 +200,15 @@ def read_tensors(path: Path) -> tuple[Layout, dict[str, Array]]:
     return layout, arrays
 
 
-def _read_safetensors(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
-    """Return a file's arrays, sorted by name, and the metadata that `save_tensors` wrote."""
-    # The library's numpy reader cannot load bfloat16.
-    from safetensors import SafetensorError, deserialize, safe_open
-
-    try:
-        tensors = deserialize(read_file(path))  # type: ignore[no-untyped-call]
-        arrays = {name: _decode_tensor(name, tensor) for name, tensor in sorted(tensors)}
-        with safe_open(path, "numpy") as file:
-            file_metadata = file.metadata() or {}
-    except SafetensorError as error:
-        message = f"{path} is not a safetensors file ({error}); create it with comlad.save_initial"
-        raise ConfigError(message, code="unreadable") from error
-
-    half_precision = [name for name, tensor in tensors if tensor["dtype"] in ("BF16", "F16")]
-    metadata = json.loads(file_metadata.get(_METADATA_KEY, "{}"))
-    return arrays, {"half_precision": half_precision} | metadata
+def _own_metadata(files: TensorFiles) -> dict[str, Any]:
+    """The metadata that `save_tensors` wrote, with a default for "half_precision"."""
+    half_precision = [
+        name for name, tensor in files.stored.items() if tensor.kind in ("BF16", "F16")
+    ]
+    metadata = {"half_precision": half_precision}
+    for file_metadata in files.metadata:
+        metadata |= json.loads(file_metadata.get(_METADATA_KEY, "{}"))
+    return metadata
 
 
 def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
@@ -303,19 +296,10 @@ def _first_tensor(values: object) -> Any:
     return next((item for item in items if is_torch(item)), None)
 
 
-def _decode_tensor(name: str, tensor: Mapping[str, Any]) -> Array:
-    """Convert one entry of safetensors' `deserialize` to an array of finite values."""
-    kind = tensor["dtype"]
-    if kind not in _DTYPES:
-        message = f"tensor {name!r} has the type {kind}, which cannot be trained; use float32"
-        raise ConfigError(message, code="wrong-type")
-    array = np.frombuffer(tensor["data"], _DTYPES[kind])
-    if kind == "BF16":  # a bfloat16 consists of the upper 16 bits of a float32
-        array = (array.astype(np.uint32) << 16).view(np.float32)
+def _require_finite(name: str, array: Array) -> None:
     if not np.isfinite(array).all():
         message = (
             f"tensor {name!r} contains NaN or infinity; if the first forward pass initializes it, "
             f"run one before you save the model; {_KEEP_LOCAL_HINT}"
         )
         raise ConfigError(message, code="not-finite")
-    return array.reshape(tensor["shape"])

@@ -12,6 +12,7 @@ from comlad.config import error_context, loaded_function, require
 from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, describe_exception
 from comlad.problems._protocol import Indices, Objective, Vector
+from comlad.tensor_files import TensorFiles
 from comlad.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
 
 
@@ -23,7 +24,8 @@ class External:
     With the mean as aggregator, a server learning rate of 1 therefore averages the local models.
 
     Args:
-        initial: The safetensors file with the initial model; see `comlad.save_initial`.
+        initial: The safetensors file with the initial model; see `comlad.save_initial`. For a
+            sharded model, name its model.safetensors.index.json, or the directory with that file.
         evaluate: "FILE.py:FUNCTION", which the server calls with the model as a dict of numpy
             arrays, and which returns numbers by name (default: only devices evaluate the model).
         weights: "samples" weights each update by the count that its script passes to `round.send`.
@@ -55,7 +57,7 @@ class External:
         encoded_layout = data.train.get("layout", np.empty(0))
         layout = Layout.from_json(encoded_layout.tobytes())
         if self.initial:
-            _, arrays = read_tensors(Path(self.initial))
+            arrays = TensorFiles(Path(self.initial))
             buffers = flatten(layout.buffers, arrays, layout.dtype)
         else:
             # A device receives the buffers with each round, so allocate no memory for them.
@@ -82,7 +84,7 @@ class ExternalObjective(Objective):
         return total_size(self.layout.parameters)
 
     def initial(self, rng: Generator) -> Vector:
-        _, arrays = read_tensors(Path(self.problem.initial))
+        arrays = TensorFiles(Path(self.problem.initial))
         return flatten(self.layout.parameters, arrays, self.layout.dtype)
 
     def initial_buffers(self) -> Vector:

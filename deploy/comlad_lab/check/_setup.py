@@ -132,4 +132,4 @@ def _initial_file(experiment: Experiment) -> Path | None:
         message = 'comlad check needs an experiment for scripts, with [problem] kind = "external"'
         raise ConfigError(message, key="problem.kind", code="conflict")
     path = Path(problem.initial)
-    return path if path.is_file() else None
+    return path if problem.initial and path.exists() else None
