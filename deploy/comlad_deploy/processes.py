@@ -285,17 +285,35 @@ class _Cluster:
             failure.cancel()
 
     async def _wait_for_scripts(self) -> None:
-        """Wait without a time limit for the scripts that received the final model to save it."""
-        summary = _read_summary(self._directory)
-        received = summary.get("final_model", {}).get("received", ())
+        """Wait without a time limit for the scripts that received the final model to save it.
+
+        Raises:
+            ProcessError: The server has cut off a script that was receiving the final model.
+        """
+        final = _read_summary(self._directory).get("final_model", {})
+        received = final.get("received", ())
+        cut_off: list[int] = []
         for device, process_exit in self._exits.items():
             if device.script and device.ids[0] in received:
                 await asyncio.wait([process_exit])
+            elif (
+                device.script
+                and device.ids[0] in final.get("cut_off", ())
+                and not process_exit.done()
+            ):
+                cut_off += device.ids
             elif device.script and not process_exit.done():
                 fix = "if its script needs more time, see devices.always_await and final_wait_s"
                 logger.warning(
                     "stopping %s, which has not finished; %s", _describe_devices(device.ids), fix
                 )
+        if cut_off:
+            raise ProcessError(
+                f"{_describe_devices(tuple(cut_off))} had not finished with the final model when "
+                f"the server stopped waiting; the results in {self._directory} are complete; next "
+                "time, allow more time with devices.final_wait_s and always_await, or set "
+                "devices.final_model = false"
+            )
 
     async def end(self) -> None:
         """Stop the server first, so that it writes its results. If cancelled, kill everything."""

@@ -120,7 +120,12 @@ def _result_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable
         yield "stopped", [f"early: no better model in {patience} evaluations"]
 
     if final := summary.get("final_model"):
-        text = f"final model ({readable_bytes(final['bytes'])}) to {len(final['received'])} devices"
+        cost = readable_bytes(final["bytes"])
+        if final.get("cost_in_rounds", 0) >= 2:
+            cost += f", as much as {final['cost_in_rounds']:,.0f} rounds"
+        text = f"final model ({cost}) to {len(final['received'])} devices"
+        if not final["bytes"]:
+            text = "no final model, because devices.final_model is false"
         if final["missing"]:
             text += f"; not confirmed: {format_ids(final['missing'])}"
         yield "sent", [text]

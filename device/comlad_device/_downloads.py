@@ -6,6 +6,7 @@ same bytes to the same positions, so they need no lock. The digest is verified o
 """
 
 import asyncio
+import hashlib
 import logging
 import os
 import re
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 import grpc.aio
+import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, MessageError
@@ -22,14 +24,21 @@ from comlad.method import LocalUpdate, Scripts
 from comlad.model_files import BEST, EXPORTED, write_model_directory
 from comlad.problems import Arrays
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DatasetDigest, Welcome, decode_dataset, decode_final_model, encode_report
+from comlad.wire import (
+    DatasetDigest,
+    Welcome,
+    check_final_offer,
+    decode_dataset,
+    decode_final_model,
+    encode_report,
+)
 from comlad_device._best_model import BestModelChoice, check_has_best, mark_pending, pending_run
 from comlad_device._pending_reply import send_heartbeats_until_done
 from comlad_device._rpc import TrainStream, fetch_dataset
 
 logger = logging.getLogger(__name__)
 
-# The size limit of the cache, which is twice the size of the largest protobuf message.
+# The size limit of the cache.
 _MAX_CACHE_BYTES = 2**32
 # Each file counts as at least this large, which limits the number of files.
 _MIN_FILE_BYTES = 2**20
@@ -54,6 +63,7 @@ class Datasets:
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
         self._received = bytearray()
+        self._hash = hashlib.sha256()  # of `_received`
         self._arrays: Arrays | None = None
 
     async def get(
@@ -71,7 +81,7 @@ class Datasets:
         if name != self._name:
             self._name = name
             self._file = None
-            self._received = bytearray()
+            self._take_received()
             self._arrays = None
 
         while self._arrays is None:
@@ -81,10 +91,9 @@ class Datasets:
             if offset < announced.size:
                 await self._fetch_rest(channel, token, announced, offset)
 
-            data = bytes(self._received)
-            self._received = bytearray()
+            data, digest = self._take_received()
             try:
-                self._arrays = decode_dataset(data, announced.sha256)
+                self._arrays = decode_dataset(data, announced.sha256, digest)
             except MessageError:
                 self._delete_cache_file()
                 if offset == 0:  # all bytes came from this server
@@ -99,8 +108,19 @@ class Datasets:
             text = "continuing the %s at %.2f of %.2f MB"
             logger.info(text, self._label, offset / 1e6, announced.size / 1e6)
         async for chunk in fetch_dataset(channel, token, announced, offset, self._label):
-            self._received += chunk
+            self._add(chunk)
             self._save()
+
+    def _add(self, data: bytes) -> None:
+        self._received += data
+        self._hash.update(data)
+
+    def _take_received(self) -> tuple[memoryview, bytes]:
+        """Return the received bytes without a copy, and their SHA-256. Then start afresh."""
+        taken = memoryview(self._received), self._hash.digest()
+        self._received = bytearray()
+        self._hash = hashlib.sha256()
+        return taken
 
     def _open(self, size: int) -> None:
         """Read the cached bytes, and make room for the remaining ones."""
@@ -117,7 +137,7 @@ class Datasets:
             self._file = self._cache / self._name
             flags = os.O_RDONLY | os.O_CREAT | _NO_FOLLOW
             with os.fdopen(os.open(self._file, flags, 0o600), "rb") as file:
-                self._received += file.read(size)
+                self._add(file.read(size))
 
             with suppress(OSError):  # a read-only cache can still be read
                 os.utime(self._file)
@@ -251,7 +271,9 @@ class FinalModelRequest:
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate
     ) -> None:
         """Download, save and evaluate the model once, and send the Report that confirms it."""
-        arrays = await _fetch_model(self._download, stream, offer)
+        arrays = None
+        if offer.size:  # otherwise the experiment has turned the download off
+            arrays = await _fetch_model(self._download, stream, offer, local)
         # A restarted server may end with a different model after the same number of rounds.
         if (offer.rounds, offer.sha256) != self._confirmed_offer:
             evaluation = asyncio.get_running_loop().run_in_executor(
@@ -265,10 +287,10 @@ class FinalModelRequest:
 
         script_wants_best = isinstance(local.evaluator, Scripts) and local.evaluator.want_best
         if self.directory is not None or script_wants_best:
-            candidates = {offer.rounds: arrays}
+            candidates = {} if arrays is None else {offer.rounds: arrays}
             self._choice = BestModelChoice(candidates, welcome, local, self._saved_in)
             if offer.HasField("best"):
-                best = await _fetch_model(self._best_download, stream, offer.best)
+                best = await _fetch_model(self._best_download, stream, offer.best, local)
                 candidates[offer.best.rounds] = best
         await stream.write([self._report])
 
@@ -295,31 +317,33 @@ class FinalModelRequest:
         if self.directory is not None and self.rounds is None:
             reason = "the run has ended, and the server no longer sends its final model"
             raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
+        if self.directory is not None and self._saved_in is None:
+            reason = "the server sends no final model, because its devices.final_model is false"
+            raise ConfigError(f"{reason}; ask its operator for the files", code="unavailable")
         if self._saved_in is not None:
             check_has_best(self._saved_in)
 
     def _save_and_evaluate(
-        self, offer: pb.FinalModel, arrays: Arrays, welcome: Welcome, local: LocalUpdate
+        self, offer: pb.FinalModel, arrays: Arrays | None, welcome: Welcome, local: LocalUpdate
     ) -> bytes:
         """Return the encoded Report with each device's metrics of the final model."""
         threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
-        model, buffers, description = decode_final_model(arrays, local.objective)
-        if self.directory is not None:
-            directory = self.directory
-            if self._is_per_run:
-                directory = _new_run_directory(directory, welcome)
-            if offer.HasField("best"):
-                mark_pending(directory, welcome.run_id)
-            self._saved_in = directory
-            write_model_directory(
-                directory,
-                welcome.problem,
-                local.objective,
-                model,
-                buffers,
-                description=description,
-            )
-            logger.info("saved the final model in %s", directory)
+        if arrays is None:
+            logger.info("the server sends no final model, because its devices.final_model is false")
+            model = buffers = np.empty(0)
+        else:
+            model, buffers, description = decode_final_model(arrays, local.objective)
+            if self.directory is not None:
+                directory = self._begin_saving(self.directory, offer, welcome)
+                write_model_directory(
+                    directory,
+                    welcome.problem,
+                    local.objective,
+                    model,
+                    buffers,
+                    description=description,
+                )
+                logger.info("saved the final model in %s", directory)
 
         metrics = []
         if local.evaluator is not None:
@@ -327,7 +351,19 @@ class FinalModelRequest:
                 metrics.append(local.evaluator.final_metrics(device, model, buffers))
         return encode_report(offer.rounds, metrics)
 
+    def _begin_saving(self, directory: Path, offer: pb.FinalModel, welcome: Welcome) -> Path:
+        """Return the directory for this run's models, given the value of --save."""
+        if self._is_per_run:
+            directory = _new_run_directory(directory, welcome)
+        if offer.HasField("best"):
+            mark_pending(directory, welcome.run_id)
+        self._saved_in = directory
+        return directory
 
-async def _fetch_model(download: Datasets, stream: TrainStream, offer: pb.FinalModel) -> Arrays:
+
+async def _fetch_model(
+    download: Datasets, stream: TrainStream, offer: pb.FinalModel, local: LocalUpdate
+) -> Arrays:
     """The arrays of an offered model; they are downloaded only once."""
+    check_final_offer(offer, local.objective)
     return await download.get(stream.channel, stream.token, DatasetDigest(offer.size, offer.sha256))

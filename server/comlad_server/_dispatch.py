@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from secrets import compare_digest
+from statistics import median_low
 from typing import Literal
 
 from comlad.coordinator import Action, Coordinator, Exchange, Process, events
@@ -76,6 +77,7 @@ class Dispatcher:
         self._clock = clock
         self._opened_at = 0.0
         self._uploads = Uploads()  # of the last round that was opened
+        self._down_bytes: dict[Process, int] = {}  # the size of the last Round of each process
         self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
 
     def handle(self, event: events.Event) -> list[Action]:
@@ -120,6 +122,11 @@ class Dispatcher:
     def elapsed(self) -> float:
         """The seconds since the last round was sent."""
         return self._clock() - self._opened_at
+
+    @property
+    def round_bytes(self) -> int | None:
+        """The median size of the processes' last Round messages; None before the first round."""
+        return median_low(self._down_bytes.values()) if self._down_bytes else None
 
     def owed_by(self, process: Process) -> ExchangeTraffic | None:
         """The exchange for which a process still owes a reply, if any."""
@@ -210,6 +217,7 @@ class Dispatcher:
             down_bytes=opened.broadcast.size(process, base),
             broadcast=opened.broadcast,
         )
+        self._down_bytes[process] = self._owed[process].down_bytes
         self._send_round(stream, opened.broadcast, base)
 
     def _send_round(

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from comlad.coordinator import Coordinator, events
 from comlad.experiment import PreparedRun
@@ -18,16 +18,15 @@ from comlad.method import TrainedModel
 from comlad.prediction import describe_model
 from comlad.process.tcp import ConnectionIndex, TcpCounter
 from comlad.rounds import LastAccepted
-from comlad.runs import SiteReport
+from comlad.runs import SiteReport, readable_bytes
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
-    DatasetDigest,
-    EncodedDataset,
+    ModelDownload,
     encode_final_model,
     encode_final_offer,
     with_last_accepted,
 )
-from comlad_server._events import Observer
+from comlad_server._events import Observer, format_devices
 from comlad_server._stream import Stream
 
 # The time that connected devices get to receive Finished, and its increase per stream.
@@ -35,19 +34,16 @@ _FINISH_S = 5.0
 _FINISH_PER_STREAM_S = 0.003
 # The interval between checks for an acknowledgement.
 _POLL_S = 0.05
+# The log mentions the cost of the final model if it exceeds both of these.
+_NOTABLE_ROUNDS = 10
+_NOTABLE_BYTES = 10**7
 
 
-class _Download(NamedTuple):
-    offer: pb.FinalModel
-    dataset: EncodedDataset
-
-
-def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list[_Download]:
-    downloads = []
-    for rounds, model, buffers in models:
-        offer, dataset = encode_final_model(rounds, model, buffers, describe_model(prepared, model))
-        downloads.append(_Download(offer, dataset))
-    return downloads
+def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list[ModelDownload]:
+    return [
+        encode_final_model(rounds, model, buffers, describe_model(prepared, model))
+        for rounds, model, buffers in models
+    ]
 
 
 class FinalModelSender:
@@ -59,8 +55,11 @@ class FinalModelSender:
         self._coordinator = coordinator
         self._last_accepted: Mapping[int, LastAccepted] | None = None
         self._rounds: int | None = None  # the number of rounds that produced the model
-        # Returns the downloads, with the final model first. It is None until `publish`.
-        self._encode: Callable[[], list[_Download]] | None = None
+        self._round_bytes: int | None = None  # the typical download of a device in the last round
+        self._fetching: set[int] = set()  # the devices that have begun a download
+        # Returns the downloads, with the final model first, or none if they are turned off. It is
+        # None until `publish`.
+        self._encode: Callable[[], list[ModelDownload]] | None = None
 
     def publish(
         self,
@@ -68,25 +67,31 @@ class FinalModelSender:
         final: TrainedModel,
         best: TrainedModel | None,
         last_accepted: Mapping[int, LastAccepted] | None,
+        round_bytes: int | None = None,
     ) -> None:
         """Make the models available. They are encoded only if a process asks for them.
 
         `last_accepted` tells scripts which of their states belongs to `final`; None if unknown.
+        `round_bytes` is the download of one round, with which the model's size is compared.
         """
         self._last_accepted = last_accepted if prepared.experiment.uses_scripts else None
         self._rounds = final.rounds
+        self._round_bytes = round_bytes
         models = [final]
         if best is not None and best.rounds != final.rounds:
             models.append(best)
+        if not prepared.experiment.devices.final_model:
+            models = []
         self._encode = cache(partial(_encode_downloads, prepared, models))
 
-    def dataset(self, stream: Stream, sha256: bytes) -> tuple[DatasetDigest, EncodedDataset] | None:
-        """A model as a download; None unless the stream wants it and `sha256` matches."""
+    def begin_download(self, stream: Stream, sha256: bytes) -> ModelDownload | None:
+        """The model with this digest; None if there is none, or the stream does not want it."""
         if not stream.wants_model or self._encode is None:
             return None
-        for offer, dataset in self._encode():
-            if offer.sha256 == sha256:
-                return DatasetDigest(offer.size, offer.sha256), dataset
+        for download in self._encode():
+            if download.digest.sha256 == sha256:
+                self._fetching.update(stream.devices)
+                return download
         return None
 
     def is_due(self, stream: Stream) -> bool:
@@ -99,7 +104,7 @@ class FinalModelSender:
             return
         stream.drop_round()
         offers = [download.offer for download in self._encode()]
-        announcement = encode_final_offer(*offers)
+        announcement = encode_final_offer(*offers or [pb.FinalModel(rounds=self._rounds)])
         if self._last_accepted is not None:
             replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
             announcement = with_last_accepted(announcement, replies)
@@ -120,11 +125,11 @@ class FinalModelSender:
         """
         assert self._encode is not None
         size = sum(download.offer.size for download in self._encode())
-        transfers = {
-            stream.devices: events.Transfer(stream.transferred(), max_bytes=2 * size)
-            for stream in streams
-            if self.is_due(stream)
-        }
+        transfers = {}
+        for stream in filter(self.is_due, streams):
+            # A proxy may route the download over a different connection than the stream.
+            total_bytes = max(stream.transferred(), stream.message_bytes)
+            transfers[stream.devices] = events.Transfer(total_bytes, max_bytes=2 * size)
         return events.Measured(transfers)
 
     def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
@@ -142,14 +147,39 @@ class FinalModelSender:
         missing = self._coordinator.final_missing
         if self._encode is None or not (received or missing):
             return {}
-        final = self._encode()[0]
-        return {
-            "final_model": {
-                "bytes": final.offer.size,
-                "received": sorted(received),
-                "missing": sorted(missing),
-            }
-        }
+        downloads = self._encode()
+        size = downloads[0].digest.size if downloads else 0
+        entry = {"bytes": size, "received": sorted(received), "missing": sorted(missing)}
+        if size and self._round_bytes:
+            entry["cost_in_rounds"] = round(size / self._round_bytes, 1)
+        if cut_off := self._cut_off():
+            entry["cut_off"] = cut_off
+        return {"final_model": entry}
+
+    def cost_notice(self) -> str | None:
+        """Describe the download if it is much larger than that of a round."""
+        downloads = self._encode() if self._encode else []
+        if not downloads or not self._round_bytes:
+            return None
+        size = downloads[0].digest.size
+        if size < max(_NOTABLE_ROUNDS * self._round_bytes, _NOTABLE_BYTES):
+            return None
+        return (
+            f"each site downloads {readable_bytes(size)} for the final model, as much as in "
+            f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off"
+        )
+
+    def warnings(self) -> list[str]:
+        """Name the devices whose download or evaluation was unfinished when the wait ended."""
+        if not self._cut_off():
+            return []
+        return [
+            f"the wait for the final model ended before {format_devices(self._cut_off())} had "
+            "downloaded and evaluated it; to offer it again, start the server with --resume"
+        ]
+
+    def _cut_off(self) -> list[int]:
+        return sorted(self._fetching & self._coordinator.final_missing)
 
 
 class UnnotifiedDevices:

@@ -183,12 +183,12 @@ class TrainingService:
         self, stream: Stream, request: pb.FetchDatasetRequest, context: _Context
     ) -> None:
         subsets = self._prepared.subsets_for(stream.devices)
-        final_model = self._connections.final.dataset(stream, request.sha256)
+        final_model = self._connections.final.begin_download(stream, request.sha256)
         cached: EncodedDataset | None
         if final_model is None:
             digest, cached = self._cached_description(subsets)
         else:
-            digest, cached = final_model
+            _, digest, cached = final_model
 
         offset = request.offset
         if digest.sha256 != request.sha256:

@@ -6,6 +6,7 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 
 import asyncio
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from comlad.coordinator import events
@@ -274,11 +275,13 @@ class TrainingRun:
         finally:
             connections.traffic.close(connections.ready, totals.unfinished)
 
-        summary = self._summary(transport, seconds)
+        summary = self._summary(transport, seconds, connections.final.warnings())
         write_summary(self._prepared, session, summary)
         return summary
 
-    def _summary(self, transport: str, seconds: float) -> dict[str, Any]:
+    def _summary(
+        self, transport: str, seconds: float, final_warnings: Sequence[str] = ()
+    ) -> dict[str, Any]:
         session = self._session
         connections = self.connections
         totals = self._results.totals
@@ -296,6 +299,7 @@ class TrainingRun:
         if delayed := session.coordinator.delays():
             warnings.append(connections.slow.describe_delay(delayed))
         warnings += connections.traffic.congestion.warnings
+        warnings += final_warnings
         if warnings:
             summary["warnings"] = [*warnings, *summary.get("warnings", ())]
         return summary
@@ -307,7 +311,13 @@ class TrainingRun:
             return False
         recorded = session.recorded_state
         final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
-        self.connections.final.publish(self._prepared, final, session.best, recorded.last_accepted)
+        self.connections.final.publish(
+            self._prepared,
+            final,
+            session.best,
+            recorded.last_accepted,
+            round_bytes=self.connections.dispatcher.round_bytes,
+        )
         return bool(session.coordinator.final_missing)
 
     async def _deliver_final_model(self) -> None:
@@ -315,6 +325,8 @@ class TrainingRun:
         connections = self.connections
         coordinator = self._session.coordinator
         needs_reports = self._prepared.needs_site_reports
+        if coordinator.final_missing and (notice := connections.final.cost_notice()):
+            connections.warn([notice])
         connections.offer_final_model(needs_reports=needs_reports)
         await self._waiter.wait_for_final_model()
         if needs_reports:

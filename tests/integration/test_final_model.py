@@ -14,6 +14,7 @@ from loopback import loopback_server
 
 from comlad.coordinator import Coordinator, events
 from comlad.runs import read_summary
+from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_device import _pending_reply
 from comlad_device._client import Client
@@ -34,7 +35,7 @@ def experiment(**devices: Any) -> dict[str, Any]:
 
 
 @contextmanager
-def silent_device(address: str, device: int) -> Iterator[None]:
+def silent_device(address: str, device: int) -> Iterator[tuple[grpc.Channel, Iterator[bytes]]]:
     """A device that asks for the final model, and then ignores all messages."""
     outbox = SimpleQueue[bytes | None]()
     outbox.put(encode_join((device,), b"", wants_model=True))
@@ -43,7 +44,7 @@ def silent_device(address: str, device: int) -> Iterator[None]:
         train: Any = channel.stream_stream("/comlad.v1.TrainingService/Train")
         call = train(iter(outbox.get, None))
         try:
-            yield
+            yield channel, call
         finally:
             outbox.put(None)
             call.cancel()
@@ -89,6 +90,26 @@ def test_an_attacker_cannot_delay_the_exit_beyond_the_budget(tmp_path: Path) -> 
     assert "provisional" not in summary
     assert summary["final_model"]["missing"] == [4]
     assert server.says("device 4 did not confirm the final model")
+
+
+@pytest.mark.long
+def test_the_summary_names_a_device_whose_download_was_cut_off(tmp_path: Path) -> None:
+    with (
+        serving(experiment(grace=2.0), tmp_path) as server,
+        devices(server.address, "0-3"),
+        silent_device(server.address, 4) as (channel, messages),
+    ):
+        responses = map(pb.TrainResponse.FromString, messages)
+        token = next(responses).welcome.token
+        offer = next(each.final_model for each in responses if each.HasField("final_model"))
+        fetch: Any = channel.unary_stream("/comlad.v1.TrainingService/FetchDataset")
+        next(fetch(pb.FetchDatasetRequest(sha256=offer.sha256, token=token).SerializeToString()))
+        server.process.terminate()
+        server.process.wait(PATIENCE_S)
+
+    summary = summary_in(server.out)
+    assert summary["final_model"]["cut_off"] == [4]
+    assert any("ended before device 4 had downloaded" in text for text in summary["warnings"])
 
 
 def test_a_device_shows_that_it_is_working_on_the_final_model(

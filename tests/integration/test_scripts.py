@@ -145,6 +145,17 @@ def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str
             np.testing.assert_equal(dict(final), saved)
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_site_keeps_its_own_weights_without_the_final_model(engine: str) -> None:
+    done = run(experiment(count=2, rounds=1, devices={"final_model": False}), engine)
+
+    assert done.returncode == 0, done.stderr
+    assert "the server sends no final model" in done.stderr
+    assert_close(load_file(f"{engine}/model.safetensors"), fedavg_by_hand(2, 1))
+    with np.load("final-1.npz") as final:
+        assert_close(dict(final), fedavg_among([[1]]))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "tables",

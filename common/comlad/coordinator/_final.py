@@ -1,10 +1,13 @@
 """The policy that decides how long a run waits for devices to confirm its final model.
 
-The wait ends after [devices] final_wait_s at the latest. Until then, a device that has asked for
-the model is awaited while it makes progress, as in a round (see `_exchanges.py`):
+The wait ends after [devices] final_wait_s at the latest, or by default 600 s after the last
+progress of a download. Until then, a device that has asked for the model is awaited while it makes
+progress, as in a round (see `_exchanges.py`):
 
-- It may be silent for 60 s, or disconnected for 5 s.
-- Its download counts if it reaches [devices] min_bytes_per_s.
+- It may be silent for 60 s. Within that time, it may be disconnected for 5 s, or for as long as its
+  download has lasted.
+- Its download counts if it reaches [devices] min_bytes_per_s. Only a limited number of bytes
+  counts, so an attacker that trickles cannot prolong the wait forever.
 - Its computation counts for up to ten times the median time to confirm the model, or ten times the
   duration of the last round if that is longer.
 - The wait for the f slowest devices is limited by [devices] wait_budget.
@@ -28,9 +31,9 @@ from comlad.coordinator._settings import Devices
 from comlad.coordinator._stragglers import DelayAccount
 from comlad.coordinator.events import Action, Delivering, MayFinish, Process, Transfer
 
-# The default of [devices] final_wait_s.
+# Without [devices] final_wait_s, the wait ends this long after the last progress of a download.
 _LONGEST_WAIT_S = 600.0
-# The time for which a disconnected device is awaited.
+# The shortest time for which a disconnected device is awaited.
 _RECONNECT_WAIT_S = 5.0
 # The interval between notices about the awaited devices.
 _NOTICE_S = 30.0
@@ -80,12 +83,13 @@ class FinalWait:
     def review(self, excluded: Set[int], now: float) -> list[Action]:
         """Decide whether the wait ends now, and set `wakeup`."""
         assert self._began_at is not None
-        end = self._began_at + (self._settings.final_wait_s or _LONGEST_WAIT_S)
+        end = self._latest_end()
         timeouts = self._timeouts()
         self._given_up.update(device for device in timeouts if timeouts[device] <= now)
         # A disconnected device is not given up for good: it is awaited again if it reconnects.
         for device in self._left_at.keys() & timeouts.keys():
-            timeouts[device] = min(timeouts[device], self._left_at[device] + _RECONNECT_WAIT_S)
+            reconnect_s = max(_RECONNECT_WAIT_S, self._download_s(device))
+            timeouts[device] = min(timeouts[device], self._left_at[device] + reconnect_s)
         timeouts.update(dict.fromkeys(self._required(), math.inf))
 
         indispensable = (self._indispensable & self.missing) - excluded
@@ -143,8 +147,22 @@ class FinalWait:
         half_have_confirmed = self._typical_s() < math.inf
         sharing_count = 1 if half_have_confirmed else len(transfers)
         for process, transfer in transfers.items():
-            for device in self.missing.intersection(process):
+            for device in self.missing.intersection(process) - self._given_up:
                 self._progress_of(device).credit_transfer(transfer, now, sharing_count)
+
+    def _latest_end(self) -> float:
+        """The time at which the wait ends unless a download makes further progress."""
+        assert self._began_at is not None
+        if self._settings.final_wait_s is not None:
+            return self._began_at + self._settings.final_wait_s
+        longest_download_s = max(map(self._download_s, self._progress), default=0.0)
+        return self._began_at + longest_download_s + _LONGEST_WAIT_S
+
+    def _download_s(self, device: int) -> float:
+        """The time from the start of the wait to the last progress of a device's download."""
+        assert self._began_at is not None
+        transferred_at = self._progress_of(device).transferred_at
+        return 0.0 if transferred_at is None else transferred_at - self._began_at
 
     def _required(self) -> Set[int]:
         """The missing devices without whose reports an evaluation would fail."""

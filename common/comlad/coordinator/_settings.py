@@ -61,9 +61,14 @@ class Devices(Validated):
         max_skipped: The largest fraction of the rounds that may leave the model unchanged. A run
             with more skipped rounds ends with an error. With `per_round` and `max_staleness`, the
             first rounds do not count if they add a new device to the cache.
+        final_model: Send the exact final model to the scripts and devices that ask for it. With a
+            compressed downlink, this download can cost as much as hundreds of rounds. If false,
+            only the server has the final and the best model, and sites do not evaluate the final
+            one.
         final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
-            final model (default: 600). As in a round, a device is awaited only while it makes
-            progress. If `too_few` = "wait" requires a device, the default is no limit.
+            final model (default: until 600 s after the last progress of a download). As in a round,
+            a device is awaited only while it makes progress. If `too_few` = "wait" requires a
+            device, the default is no limit.
         min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
             for a device that transfers a model, a reply or its dataset more slowly.
         quorum: The number of accepted replies that a round needs by its deadline (default: as many
@@ -127,6 +132,7 @@ class Devices(Validated):
     retired: tuple[int, ...] = ()
     names: tuple[str, ...] | None = None
     overlap: bool = False
+    final_model: bool = True
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)

@@ -87,6 +87,11 @@ class Experiment:
         if self.privacy is not None:
             hint = "the privacy guarantee does not cover an evaluation; remove [privacy]"
             require(self.rounds > 0, "rounds", self.rounds, "must be at least 1", hint)
+        if self.rounds == 0 and not devices.final_model:
+            message = (
+                "rounds = 0 evaluates the final model at the sites; remove devices.final_model"
+            )
+            raise ConfigError(message, key="devices.final_model", code="conflict")
         if devices.byzantine_count and self.attack is None:
             raise ConfigError(
                 "[devices] byzantine requires an [attack]; set attack.kind to simulate attackers, "

@@ -88,6 +88,7 @@ _CHANGEABLE_DEVICE_KEYS = (
     # How devices are shown.
     "names",
     # How devices start and end.
+    "final_model",
     "final_wait_s",
     "command",
     "directory",

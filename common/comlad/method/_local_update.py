@@ -60,7 +60,10 @@ class SiteEvaluator(Protocol):
         """
 
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
-        """Receive the final model, and return its metrics. Not called if the run fails."""
+        """Receive the final model, and return its metrics. Not called if the run fails.
+
+        Both vectors are empty if [devices] final_model is false.
+        """
 
     def has_local_tensors(self, device: int) -> bool:
         """Return True if the device's metrics also depend on tensors that only it has."""
@@ -339,7 +342,7 @@ class Script(Protocol):
         """Wait for the result of the latest round; it has no update if the script has exited."""
 
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
-        """Give the script the final model, and wait for its metrics."""
+        """Give the script the final model, which may be empty, and wait for its metrics."""
 
     def send_best(self, best: TrainedModel | None) -> None:
         """Give the script the best model, or None if there is none, if it waits for that."""

@@ -6,6 +6,8 @@ The model is bit-identical to that of a networked run, and the same message byte
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+import numpy as np
+
 from comlad.coordinator import Process, events
 from comlad.method import Scripts, SentModel
 from comlad.rounds import Compute, FetchStates, Plans, RoundPlan, Work, process_groups
@@ -162,11 +164,11 @@ class Simulation:
 
         final = session.recorded_state
         session.add_final_lost_states(self._devices.finish(final))
+        sends_model = session.coordinator.devices.final_model
+        vectors = (final.model, final.buffers) if sends_model else (np.empty(0), np.empty(0))
         reports: dict[int, SiteReport] = {}
         for process in self._processes:
-            metrics = [
-                evaluator.final_metrics(device, final.model, final.buffers) for device in process
-            ]
+            metrics = [evaluator.final_metrics(device, *vectors) for device in process]
             # Encoding applies the same checks as in a networked run.
             message = encode_report(session.state.round, metrics)
             _, process_reports = parse_report(message, process)
@@ -175,7 +177,7 @@ class Simulation:
         with_local_tensors = [device for device in reports if evaluator.has_local_tensors(device)]
         session.add_final_reports(reports, with_local_tensors=with_local_tensors)
         if isinstance(evaluator, Scripts):
-            evaluator.send_best(session.best)
+            evaluator.send_best(session.best if sends_model else None)
 
     def snapshot(self) -> Snapshot:
         """The state of the server and the devices after the last recorded round."""

@@ -38,6 +38,7 @@ _DTYPE_BY_CODE: dict["dataset_pb2.ElementType.ValueType", np.dtype[Any]] = {
 _CODE_BY_DTYPE = {dtype: code for code, dtype in _DTYPE_BY_CODE.items()}
 # An upper bound on the bytes for the name, type and shape of a state vector.
 _VECTOR_FRAMING_BYTES = 256
+_MAX_DESCRIPTION_BYTES = 2**28  # model.json lists the columns and classes of the data
 _ALIGNMENT = 8  # the size of the widest element
 _MAX_FIELDS = 2**12  # of a Dataset at all levels; each array counts as six
 _CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
@@ -109,27 +110,52 @@ def encode_dataset(arrays: Arrays) -> EncodedDataset:
     return EncodedDataset(pieces)
 
 
-def decode_dataset(data: Buffer, sha256: bytes) -> Arrays:
-    """Decode a dataset; raises MessageError if it is malformed or has a different digest."""
-    digest = hashlib.sha256(data).digest()
+def decode_dataset(data: Buffer, sha256: bytes, digest: bytes | None = None) -> Arrays:
+    """Decode a dataset; raises MessageError if it is malformed or its SHA-256 is not `sha256`.
+
+    Pass the actual SHA-256 of `data` as `digest` if it is already known.
+    """
+    digest = digest or hashlib.sha256(data).digest()
     if digest != sha256:
         message = f"the dataset has the SHA-256 {digest.hex()}, but Welcome has {sha256.hex()}"
         raise MessageError(message, key="dataset_sha256", code="mismatch")
     return _decode(data, allows_run_lengths=True)
 
 
+class ModelDownload(NamedTuple):
+    """The final or the best model, which devices download in the format of a dataset."""
+
+    offer: pb.FinalModel  # announces the download
+    digest: DatasetDigest
+    dataset: EncodedDataset
+
+
 def encode_final_model(
     rounds: int, model: Vector, buffers: Vector, description: Mapping[str, Any] | None
-) -> tuple[pb.FinalModel, EncodedDataset]:
-    """Encode the final or the best model for devices, which download it in the format of a dataset.
+) -> ModelDownload:
+    """Encode the final or the best model, without copying it."""
+    text = json.dumps(description).encode()
+    while True:
+        arrays = {"model": model, "buffers": buffers, "description": np.frombuffer(text, np.uint8)}
+        dataset = encode_dataset(arrays)
+        # The model comes last. Spaces align it, so that a device can use it where it has arrived.
+        model_offset = total_size(dataset.pieces) - model.nbytes
+        if model_offset % _ALIGNMENT == 0:
+            break
+        text += b" "
 
-    Returns:
-        The message that announces the download, and the download itself.
-    """
-    text = np.frombuffer(json.dumps(description).encode(), np.uint8)
-    dataset = encode_dataset({"model": model, "buffers": buffers, "description": text})
     digest = dataset.digest()
-    return pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256), dataset
+    offer = pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256)
+    return ModelDownload(offer, digest, dataset)
+
+
+def check_final_offer(offer: pb.FinalModel, objective: Objective) -> None:
+    """Raise MessageError if an offered download is larger than the objective's model can be."""
+    value_count = objective.dimension + len(objective.initial_buffers())
+    limit = 8 * value_count + _MAX_DESCRIPTION_BYTES
+    if offer.size > limit:
+        message = f"the offered model has {offer.size} bytes, but the limit is {limit}"
+        raise MessageError(message, key="FinalModel.size", code="wrong-size")
 
 
 def encode_final_offer(final: pb.FinalModel, best: pb.FinalModel | None = None) -> bytes:

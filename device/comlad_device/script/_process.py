@@ -250,6 +250,8 @@ class ScriptProcess:
     def finish(self, model: Array, buffers: Array) -> Mapping[str, float]:
         """Send the final model to the script, and return the script's metrics for it.
 
+        An empty model only ends the script's loop.
+
         Raises:
             UnconfirmedModelError: The script has died since it received the model.
             ScriptError: The script has already left its loop with an earlier final model.
@@ -260,10 +262,11 @@ class ScriptProcess:
         self.has_final_model = not self.failure.done()
         self._result = None
         self._restore_state()
-        weights = self._to_shared(LazyVector.of(model))
-        self._send_with_facts(
-            "final", weights, buffers, _NO_WEIGHTS, is_global=True, evaluate=self._evaluates
-        )
+        if len(model):
+            vectors = (self._to_shared(LazyVector.of(model)), buffers, _NO_WEIGHTS)
+            self._send_with_facts("final", *vectors, is_global=True, evaluate=self._evaluates)
+        else:
+            self._send_with_facts("no-final")
         metrics = self.result().metrics
         if self.has_final_model and not self._has_replied:
             problem = "the script exited while it was using the final model"

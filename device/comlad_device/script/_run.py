@@ -4,7 +4,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import numpy as np
 
@@ -31,7 +31,11 @@ frozen_logger = logging.getLogger(FROZEN_LOGGER)
 
 _NO_BEST_MODEL = (
     "the server has sent no best model, so the model is unchanged; a run selects one only with "
-    "evaluation.minimize or evaluation.maximize"
+    "evaluation.minimize or evaluation.maximize, and sends it only with devices.final_model"
+)
+_NO_FINAL_MODEL = (
+    "the server sends no final model, because its devices.final_model is false; the model keeps "
+    "this site's own weights from its last round"
 )
 
 
@@ -231,6 +235,11 @@ class Run:
             self._score(message)
             message = self._snapshots.next_task()
         self._facts.update(RunFacts(**message.fields["facts"]))
+        if message.event == "no-final":
+            self._warn(_NO_FINAL_MODEL)
+            self._scores.loaded(is_global=False)
+            self._end_loop()
+
         weights, buffers, global_weights = message.vectors
         is_global = message.fields["is_global"]
         self._has_final_model = message.event == "final"
@@ -240,9 +249,7 @@ class Run:
         tensors = self._load(weights, buffers)
         self._scores.loaded(is_global=is_global)
         if self._has_final_model:
-            if not self._is_in_with_block:  # nothing else would confirm the model
-                self._close(None)
-            raise StopIteration
+            self._end_loop()
 
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
@@ -262,6 +269,12 @@ class Run:
         self._scores.evaluate(is_leader=self._site.is_leader)
         self._site.send("reply", metrics=self._scores.take())
         self._snapshots.is_due = message.fields["needs_snapshot"]
+
+    def _end_loop(self) -> NoReturn:
+        self._has_final_model = True
+        if not self._is_in_with_block:  # nothing else would confirm the model
+            self._close(None)
+        raise StopIteration
 
     def _load(self, weights: Array, buffers: Array) -> ModelTensors:
         """Copy flat vectors into the model, and return its tensors."""

@@ -36,7 +36,7 @@ class Delivery:
 
     def seconds(self, *behaviors: Behavior) -> int:
         """The duration of the wait for a driver that ticks only when it is asked to."""
-        for now in range(1000):
+        for now in range(3000):
             for behavior in behaviors:
                 for event in behavior(now):
                     self.coordinator.handle(event, now)
@@ -59,8 +59,8 @@ def work(*devices: int) -> Behavior:
     return lambda now: [events.Working((device,)) for device in devices if now % 10 == 0]
 
 
-def download(device: int, rate: int) -> Behavior:
-    return lambda now: [events.Measured({(device,): events.Transfer(rate * now, 2 * MODEL_BYTES)})]
+def download(device: int, rate: int, size: int = MODEL_BYTES) -> Behavior:
+    return lambda now: [events.Measured({(device,): events.Transfer(rate * now, 2 * size)})]
 
 
 OTHERS = confirm(2, 0, 1, 2, 3)
@@ -86,6 +86,28 @@ def test_names_a_silent_device_and_gives_it_a_minute(tolerate: int) -> None:
 @pytest.mark.parametrize(("rate", "seconds"), [(10, 61), (1000, 100)])
 def test_limits_trickling(rate: int, seconds: int) -> None:
     assert Delivery().seconds(OTHERS, download(4, rate)) == seconds
+
+
+def test_awaits_a_long_download_unless_the_wait_has_an_explicit_limit() -> None:
+    slow = [OTHERS, download(4, rate=10**6, size=2 * 10**9), confirm(2000, 4)]
+
+    assert Delivery().seconds(*slow) == 2000
+    assert Delivery(final_wait_s=600.0).seconds(*slow) == 600
+    assert Delivery(wait_budget=1.0).seconds(*slow) == 2 + 1 + 2
+
+
+def test_an_endless_download_counts_only_up_to_twice_the_model() -> None:
+    trickle = download(4, rate=1000, size=500_000)
+
+    assert Delivery().seconds(OTHERS, trickle) == 1000 + 60
+    assert Delivery(tolerate=0).seconds(OTHERS, trickle, work(4)) == 1000 + 600
+
+
+def test_a_long_download_survives_a_disconnect() -> None:
+    def until_100(now: int) -> Iterable[events.Event]:
+        return download(4, rate=10**6, size=10**9)(now) if now <= 100 else ()
+
+    assert Delivery().seconds(OTHERS, until_100, at(100, events.Left((4,)))) == 100 + 60
 
 
 def test_limits_claimed_computation_to_ten_times_the_median() -> None:

@@ -7,18 +7,20 @@ from expected_errors import raises
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
-from samples import repeatable
+from samples import repeatable, small
 
 from comlad.errors import MessageError
 from comlad.estimators import StateVectors
 from comlad.v1 import dataset_pb2 as pb
-from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse
+from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from comlad.wire import (
     EncodedDataset,
+    check_final_offer,
     decode_dataset,
     decode_estimator_state,
     encode_dataset,
     encode_estimator_state,
+    encode_final_model,
     estimator_state_bound,
 )
 from comlad.wire._arrays import _DTYPE_BY_CODE
@@ -262,3 +264,20 @@ class TestRunLengths:
     def test_are_not_accepted_in_a_state(self) -> None:
         with raises("wrong-size", "shape", MessageError):
             decode_estimator_state(serialized({"sizes": np.zeros(1000)}), 1000)
+
+
+@pytest.mark.parametrize("buffers", range(3))
+def test_a_device_uses_the_final_model_where_it_has_arrived(buffers: int) -> None:
+    model = np.arange(2**16, dtype=np.float32)
+    _, digest, dataset = encode_final_model(1, model, np.zeros(buffers, np.float32), None)
+    received = memoryview(bytearray().join(dataset.pieces))
+
+    arrays = decode_dataset(received, digest.sha256)
+
+    np.testing.assert_array_equal(arrays["model"], model)
+    assert np.shares_memory(arrays["model"], np.frombuffer(received, np.uint8))
+
+
+def test_a_device_refuses_a_final_model_that_is_too_large_for_its_problem() -> None:
+    with raises("wrong-size", "FinalModel.size", MessageError):
+        check_final_offer(FinalModel(size=2**40), small().objective)

@@ -81,7 +81,7 @@ class HeldOutEvaluator:
 
     @np.errstate(over="ignore", invalid="ignore")
     def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
-        if device not in self._objectives:
+        if device not in self._objectives or not len(model):
             return {}
         objective = self._objectives[device].with_buffers(buffers)
         metrics = dict(objective.evaluate(model.astype(objective.dtype, copy=False)))
