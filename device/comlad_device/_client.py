@@ -260,6 +260,7 @@ class Client:
 
     async def _train_until_over(self) -> int:
         connector = self.connector(self.server, self.keys, self.connect_timeout_s)
+        connector.is_downloading = self._is_downloading
         while True:
             async with connector.connected() as channel:
                 try:
@@ -270,6 +271,14 @@ class Client:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
+
+    def _is_downloading(self) -> bool:
+        """Return True if only a part of a round, a dataset or the final model has arrived."""
+        if self._joined is not None and self._joined.decoder.incomplete is not None:
+            return True
+        if self.final is not None and self.final.is_downloading:
+            return True
+        return self.datasets.is_downloading
 
     def _handle_rpc_error(self, error: grpc.aio.AioRpcError, connector: Connector) -> None:
         """Prepare the next attempt, or raise ServerRefusedError if retrying cannot help."""

@@ -66,6 +66,11 @@ class Datasets:
         self._hash = hashlib.sha256()  # of `_received`
         self._arrays: Arrays | None = None
 
+    @property
+    def is_downloading(self) -> bool:
+        """True if only a part of the dataset has arrived."""
+        return bool(self._received)
+
     async def get(
         self, channel: grpc.aio.Channel, token: bytes, announced: DatasetDigest
     ) -> Arrays:
@@ -266,6 +271,11 @@ class FinalModelRequest:
         if self._pending_run not in (None, run_id):
             problem = f"{self.directory} already contains the model of a different run"
             raise ConfigError(f"{problem}; choose a different --save", key="--save", code="exists")
+
+    @property
+    def is_downloading(self) -> bool:
+        """True if only a part of the model has arrived."""
+        return self._download.is_downloading
 
     async def receive(
         self, stream: TrainStream, offer: pb.FinalModel, welcome: Welcome, local: LocalUpdate

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,9 +25,11 @@ import grpc.aio
 from comlad.config import SERVER_NAME, TlsCredentials, read_keys, split_address
 from comlad.errors import ConfigError
 from comlad.process import grpc_settings
+from comlad.process.backoff import keep_backoff_limited
 from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
 from comlad_device._diagnosis import Cause, Failure, explain_failure, is_error_page
+from comlad_device._outages import recover_from_outages
 from comlad_device._proxy import proxy_for
 
 logger = logging.getLogger(__name__)
@@ -79,6 +81,7 @@ class Connector:
     keepalive_s: float = grpc_settings.KEEPALIVE_S
     max_outage_s: float = grpc_settings.MAX_OUTAGE_S
     congestion: CongestionControl = field(default_factory=CongestionControl)
+    is_downloading: Callable[[], bool] = lambda: False  # see `recover_from_outages`
 
     def __post_init__(self) -> None:
         self._proxy = proxy_for(self.server)
@@ -233,7 +236,7 @@ class Connector:
 
     @asynccontextmanager
     async def _tuned(self, channel: grpc.aio.Channel) -> AsyncIterator[None]:
-        """Tune the channel's TCP connection, and report its retransmissions."""
+        """Tune the channel's TCP connection, watch for outages, and report retransmissions."""
         address = self._proxy.address if self._proxy else self.server
         _, port = split_address(address)
         tcp = ConnectionIndex().find_by_port(port)
@@ -245,11 +248,16 @@ class Connector:
             return
 
         with closing(tcp):
-            reporter = asyncio.create_task(self._report_retransmissions(channel, tcp))
+            tasks = []
+            if tcp.is_remote:
+                tasks.append(asyncio.create_task(self._report_retransmissions(channel, tcp)))
+                tasks.append(asyncio.create_task(keep_backoff_limited(tcp)))
+                tasks.append(asyncio.create_task(recover_from_outages(tcp, self.is_downloading)))
             try:
                 yield
             finally:
-                reporter.cancel()
+                for task in tasks:
+                    task.cancel()
                 counters = tcp.read()
                 self._previous_connection["previous_sent"] = counters.sent
                 self._previous_connection["previous_acknowledged"] = counters.acknowledged
@@ -259,7 +267,7 @@ class Connector:
         serialize = pb.ReportRetransmissionsRequest.SerializeToString
         report: Any = channel.unary_unary(_REPORT_METHOD, serialize)
         reported = pb.ReportRetransmissionsRequest()
-        while tcp.is_remote:
+        while True:
             await asyncio.sleep(grpc_settings.RETRANSMISSIONS_S)
             retransmitted = tcp.read().retransmitted
             claim = pb.ReportRetransmissionsRequest(

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from comlad.errors import ConfigError
+from comlad.process.backoff import keep_backoff_limited
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
 from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter, normalize_address
 from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, Totals, Traffic
@@ -144,7 +145,7 @@ class TrafficCounter:
 
     @contextmanager
     def counting(self, stream: Stream) -> Iterator[None]:
-        """Set a stream's congestion control, and count its connection while the block runs."""
+        """Tune a stream's connection, and count its bytes while the block runs."""
         peer = stream.peer
         meter = self._find_meter(stream)
         if meter is not None:
@@ -158,9 +159,15 @@ class TrafficCounter:
         if warning := self.congestion.apply(stream.tcp, address):
             self._observe({"event": "warning", "reason": warning})
 
+        limiter = None
+        if stream.tcp is not None and stream.tcp.is_remote:
+            limiter = asyncio.create_task(keep_backoff_limited(stream.tcp))
+
         try:
             yield
         finally:
+            if limiter is not None:
+                limiter.cancel()
             if meter is not None and not self._is_closed:
                 self._peers_without_stream.add(peer)
                 self._count_ended(peer)
