@@ -303,7 +303,9 @@ class Aggregation:
         )
         return is_builtin and is_coordinate_wise and len(self.before) <= 1
 
-    def aggregate_lazy_rows(self, rows: Rows, context: Context, out: NDArray[Any]) -> NDArray[Any]:
+    def aggregate_lazy_rows(
+        self, rows: Rows, context: Context, out: NDArray[Any], *, merges_rows: bool = True
+    ) -> NDArray[Any]:
         """Aggregate a lazy matrix without ever holding all of its columns in memory.
 
         Call this method only if `accepts_lazy_rows` is true.
@@ -312,6 +314,8 @@ class Aggregation:
             rows: The finite vectors, shape (n, Q).
             context: The other inputs of the aggregator.
             out: The array that receives the aggregate and is returned, shape (Q,).
+            merges_rows: Compute equal outputs of NNM only once. That is faster, but the result is
+                rounded differently from that of a matrix.
 
         Raises:
             ConfigError: There are too few vectors, or a component does not support their weights.
@@ -328,7 +332,7 @@ class Aggregation:
             )
 
         # NNM often makes many rows equal, and sorting only the distinct rows is faster.
-        if isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
+        if merges_rows and isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
             distinct_mixing, multiplicities = transform.deduplicated()
             distinct_rows = len(multiplicities)
             if distinct_rows <= MAX_DISTINCT_ROWS:

@@ -164,9 +164,11 @@ class RoundAggregator:
         distances = _distances(vectors, values) if needs_distances else ()
         return Aggregate(values, distances=distances)
 
-    def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
+    def _aggregate_rows(
+        self, rows: Rows, context: Context, needs_distances: bool, *, merges_rows: bool = True
+    ) -> Aggregate:
         out = recycled(rows.shape[1], self._aggregate_dtype)
-        values = self.aggregation.aggregate_lazy_rows(rows, context, out)
+        values = self.aggregation.aggregate_lazy_rows(rows, context, out, merges_rows=merges_rows)
         distances = _distances(rows, values) if needs_distances else ()
         return Aggregate(values, is_scratch=True, distances=distances)
 
@@ -292,7 +294,9 @@ class _BlockMaskAggregator(_MaskAggregator):
     def _aggregate_columns(
         self, vectors: Any, count: int, context: Context, needs_distances: bool
     ) -> Aggregate:
-        return self._aggregate_rows(Rows(vectors, count, self.dtype), context, needs_distances)
+        rows = Rows(vectors, count, self.dtype)
+        # Without merged rows, the result has the same bits as that of `_MaskAggregator`.
+        return self._aggregate_rows(rows, context, needs_distances, merges_rows=False)
 
 
 class _BlockAggregator(RoundAggregator):

@@ -166,7 +166,7 @@ def test_compressed_replies_give_the_model_of_decoded_ones(
             2000,
             compressor=[*sparsifier, {"kind": "chunk-quantization", "chunk": 16}],
             estimator={"kind": "plain", "biased": True},
-            aggregator={"kind": "trimmed-mean"},
+            aggregator=NNM if sparsifier else {"kind": "trimmed-mean"},
             downlink={"bits": 2},
         )
         models = [state.model.tobytes() for state, _ in simulate(prepared)]
@@ -186,3 +186,15 @@ def test_rows_with_32_bit_indices_can_be_read_beyond_their_range() -> None:
 
     assert rows[:, 2**31 - 1 : 2**31 + 1].tolist() == [[1, 0]]
     assert rows[:, 2**32 : 2**32 + 2].tolist() == [[0, 0]]
+
+
+def test_unmerged_rows_have_the_bits_of_their_matrix() -> None:
+    matrix = fresh_rng().standard_normal((10, 70_001), np.float32)
+    rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
+    aggregation = Aggregation.of(NNM)
+    context = Context(2, fresh_rng)
+
+    out = np.empty(matrix.shape[1])
+    found = aggregation.aggregate_lazy_rows(rows, context, out, merges_rows=False)
+
+    assert np.array_equal(found, aggregation(matrix, context))
