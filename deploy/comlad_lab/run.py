@@ -253,7 +253,7 @@ def run_inprocess(
     """
     every = settings.checkpoint_every
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
-    resumed = results.resumed
+    earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
     if results.restart is not None:
         results.restart.log()
         watch(results.restart.event())
@@ -263,12 +263,11 @@ def run_inprocess(
             prepared,
             per_process=settings.per_process,
             participation=settings.participation,
-            snapshot=None if resumed is None else resumed.snapshot,
+            snapshot=results.take_snapshot(),
         )
         session = simulation.session
         for notice in session.membership_notices():
             logger.warning("%s", notice)
-        earlier_seconds = 0.0 if resumed is None else resumed.totals["seconds"]
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
