@@ -61,6 +61,7 @@ from comlad.wire import (
 from comlad_device._ahead import TrainedAhead, TrainingAhead
 from comlad_device._downloads import Datasets, FinalModelRequest
 from comlad_device._ledger import Ledger
+from comlad_device._needs import resource_warnings
 from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget
 from comlad_device._pending_reply import Computed, PendingReply
@@ -495,6 +496,9 @@ class Client:
 
         if not self._has_loaded_states:
             self._load_states(welcome)
+            directory = None if self._files is None else self._files.directory
+            for warning in resource_warnings(group.method, len(welcome.devices), directory):
+                logger.warning("%s", warning)
         if self._files is not None:
             group = replace(group, store=self._files.store)
         if self.reports:

@@ -23,6 +23,7 @@ from comlad.process.allocator import (
 from comlad.process.grpc_settings import configure_grpc
 from comlad.process.logs import report_error, start_logging
 from comlad.process.memory import spool_to
+from comlad_server._needs import resource_warnings
 from comlad_server._options import ServerOptions, option_parser
 
 try:
@@ -64,6 +65,8 @@ def main(arguments: list[str] | None = None) -> None:
         _log_experiment(prepared)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _configure_memory(prepared, options.spool)
+        for warning in resource_warnings(prepared, server_options, spools=bool(options.spool)):
+            logger.warning("%s", warning)
 
         printer = event_printer(options.json, json_log=options.log_format == "json")
         with asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -1,0 +1,99 @@
+"""Compare the memory and the disk space that a process needs with what is available to it."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+
+class _CgroupFiles(NamedTuple):
+    """The names under which a version of cgroups reports a group's memory."""
+
+    mount: str
+    limit: str
+    usage: str
+    cache_keys: tuple[str, str]  # the entries of memory.stat that the kernel can reclaim
+
+
+_CGROUP_V2 = _CgroupFiles(
+    mount="sys/fs/cgroup",
+    limit="memory.max",
+    usage="memory.current",
+    cache_keys=("active_file", "inactive_file"),
+)
+_CGROUP_V1 = _CgroupFiles(
+    mount="sys/fs/cgroup/memory",
+    limit="memory.limit_in_bytes",
+    usage="memory.usage_in_bytes",
+    cache_keys=("total_active_file", "total_inactive_file"),
+)
+
+
+def memory_warnings(process: str, needed: int, fix: str) -> list[str]:
+    """Warn if a process, such as "the server", needs more bytes of memory than it can get."""
+    available = available_memory()
+    if needed <= available:
+        return []
+    return [
+        f"{process} needs up to about {_size(needed)} of memory, but only {_size(available)} "
+        f"is available; {fix}"
+    ]
+
+
+def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[str]:
+    """Warn if a directory cannot grow to `needed` bytes. It need not exist yet."""
+    try:
+        directory = directory.absolute()
+        existing = next(path for path in (directory, *directory.parents) if path.exists())
+        available = shutil.disk_usage(existing).free
+        if needed > available:  # a resumed run replaces its earlier files
+            available += sum(file.stat().st_size for file in directory.rglob("*.np[yz]"))
+    except OSError:  # writing to the directory reports this
+        return []
+    if needed <= available:
+        return []
+    return [
+        f"{process} needs up to about {_size(needed)} of disk space in {directory}, but only "
+        f"{_size(available)} is available; {fix}"
+    ]
+
+
+def available_memory(root: Path = Path("/")) -> int:
+    """The bytes that this process can still allocate, within the limits of its cgroups.
+
+    Containers, systemd and Slurm set such limits. `root` is the root of the file system.
+    """
+    return min([psutil.virtual_memory().available, *_cgroup_headrooms(root)])
+
+
+def _cgroup_headrooms(root: Path) -> Iterator[int]:
+    """Yield the bytes that are left in this process's cgroup, and in each of its ancestors."""
+    try:
+        lines = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:  # the system is not Linux
+        return
+
+    for line in lines:
+        _, controllers, name = line.split(":", maxsplit=2)
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        files = _CGROUP_V1 if controllers else _CGROUP_V2
+        group = Path(name.lstrip("/"))
+        for ancestor in (group, *group.parents):
+            with suppress(OSError, ValueError):  # it is not mounted, or its limit is "max"
+                yield _headroom(root / files.mount / ancestor, files)
+
+
+def _headroom(directory: Path, files: _CgroupFiles) -> int:
+    limit = int((directory / files.limit).read_text())
+    usage = int((directory / files.usage).read_text())
+    statistics = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
+    cache = sum(int(statistics.get(key, 0)) for key in files.cache_keys)
+    return max(limit - usage + cache, 0)
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"

@@ -1,0 +1,53 @@
+"""Estimate a device process's memory and disk space before round 0, and warn if they do not fit.
+
+The estimates count the arrays that grow with the model. They leave out the training data, the
+activations, and everything that a script allocates itself, including the tensors in its `state`.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from comlad.method import DeviceMethod
+from comlad.process.resources import disk_warnings, memory_warnings
+
+# The model-sized arrays of a site: two versions of the global model, the memory that is shared with
+# the script, and the message.
+_SCRIPT_MODELS = 3.5
+# Built-in training needs two versions of the global model, a local model and its gradient.
+_TRAINING_MODELS = 4
+# The versions of a device's state on disk: those of three rounds, and of two checkpoints.
+_SAVED_STATES = 5
+
+
+class DeviceNeeds(NamedTuple):
+    """The peak needs of a device process in bytes."""
+
+    memory: int
+    disk: int
+
+
+def resource_warnings(method: DeviceMethod, devices: int, directory: Path | None) -> list[str]:
+    """Warn if this many devices may not fit. `directory` holds their states, if they are saved."""
+    needs = estimate_needs(method, devices, saves_states=directory is not None)
+    memory_fix = "use a machine with more memory, or raise the memory limit"
+    warnings = memory_warnings("this process", needs.memory, fix=memory_fix)
+    if directory is not None:
+        disk_fix = "free some space, or choose a different directory with --state"
+        warnings += disk_warnings("this process", needs.disk, directory, fix=disk_fix)
+    return warnings
+
+
+def estimate_needs(method: DeviceMethod, devices: int, *, saves_states: bool) -> DeviceNeeds:
+    """Estimate the needs of a process that runs this many devices."""
+    model = method.width * method.dtype.itemsize
+    states = devices * method.state.vector_count * model
+    replies = devices * method.compressor.max_bytes(method.width)
+    disk = _SAVED_STATES * states if saves_states else 0
+
+    if method.state.has_script:  # its state flows to the disk in blocks
+        memory = int(_SCRIPT_MODELS * model)
+    else:
+        memory = _TRAINING_MODELS * model + states
+    if not saves_states:
+        memory += _SAVED_STATES * states
+    return DeviceNeeds(memory=memory + replies, disk=disk)
