@@ -13,7 +13,14 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, Rows, Vectors, map_column_blocks
+from comlad.aggregation._blocks import (
+    Floats,
+    Matrix,
+    Rows,
+    Vectors,
+    map_blocks_of_array,
+    map_column_blocks,
+)
 from comlad.aggregation._columns import MAX_DISTINCT_ROWS, SortedColumns
 from comlad.aggregation._coordinate_wise import Phocas, TrimmedMean
 from comlad.aggregation._copies import select_weights, total_weight
@@ -304,7 +311,7 @@ class Aggregation:
         return is_builtin and is_coordinate_wise and len(self.before) <= 1
 
     def aggregate_lazy_rows(
-        self, rows: Rows, context: Context, out: NDArray[Any], *, merges_rows: bool = True
+        self, rows: Rows, context: Context, out: NDArray[Any], *, rounds_like_array: bool = False
     ) -> NDArray[Any]:
         """Aggregate a lazy matrix without ever holding all of its columns in memory.
 
@@ -314,8 +321,8 @@ class Aggregation:
             rows: The finite vectors, shape (n, Q).
             context: The other inputs of the aggregator.
             out: The array that receives the aggregate and is returned, shape (Q,).
-            merges_rows: Compute equal outputs of NNM only once. That is faster, but the result is
-                rounded differently from that of a matrix.
+            rounds_like_array: Do without the shortcuts that would round NNM's products differently
+                than for an array.
 
         Raises:
             ConfigError: There are too few vectors, or a component does not support their weights.
@@ -326,19 +333,21 @@ class Aggregation:
         if self.before:
             preaggregator: Any = self.before[0]
             transform = preaggregator.column_transform(rows, context)
+        map_blocks = map_blocks_of_array if rounds_like_array else map_column_blocks
         if reducer is None:
-            return map_column_blocks(
-                lambda block: self.rule(transform(block), context), rows, out=out
+            return map_blocks(
+                lambda block: self.rule(transform(block), context), rows, height=len(rows), out=out
             )
 
         # NNM often makes many rows equal, and sorting only the distinct rows is faster.
-        if merges_rows and isinstance(transform, Mixing) and isinstance(reducer, SortedColumns):
-            distinct_mixing, multiplicities = transform.deduplicated()
+        can_merge = isinstance(transform, Mixing) and not rounds_like_array
+        if can_merge and isinstance(reducer, SortedColumns):
+            distinct_mixing, multiplicities = cast("Mixing", transform).deduplicated()
             distinct_rows = len(multiplicities)
             if distinct_rows <= MAX_DISTINCT_ROWS:
                 transform = distinct_mixing
                 reducer = replace(reducer, copies=multiplicities)
-        return map_column_blocks(
+        return map_blocks(
             lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
         )
 

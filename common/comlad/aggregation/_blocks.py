@@ -109,6 +109,7 @@ def map_column_blocks(
     vectors: Matrix,
     height: int | None = None,
     out: NDArray[Any] | None = None,
+    width: int | None = None,
 ) -> NDArray[Any]:
     """Apply a function to each block of columns of a matrix, and concatenate the results.
 
@@ -119,12 +120,13 @@ def map_column_blocks(
         height: The number of rows that the function works on, which determines the block width
             (default: n).
         out: If given, it receives the result, rounded to its dtype.
+        width: The number of columns in a block (default: derived from `height`).
 
     Returns:
         The results of all blocks side by side, shape (Q,) or (n', Q).
     """
     dimension = vectors.shape[1]
-    width = _block_width(vectors, height=height or len(vectors))
+    width = width or _block_width(vectors, height=height or len(vectors))
     is_one_block = dimension < 2 * width
     if is_one_block and out is None and not isinstance(vectors, Rows):
         return function(vectors)
@@ -147,13 +149,30 @@ def map_column_blocks(
     return out
 
 
+def map_blocks_of_array(
+    function: Callable[[Vectors], Vectors], rows: Rows, height: int, out: NDArray[Any]
+) -> NDArray[Any]:
+    """Like `map_column_blocks`, but the function gets the blocks that an array would have.
+
+    BLAS rounds products differently for blocks of different widths.
+    """
+    return map_column_blocks(
+        lambda wide_block: map_column_blocks(function, wide_block, height),
+        rows,
+        out=out,
+        width=_LAZY_WIDTH_FACTOR * _array_block_width(height),
+    )
+
+
+def _array_block_width(height: int) -> int:
+    if height <= _MAX_ROWS_OF_WIDE_BLOCK:
+        return WIDE_BLOCK_COLUMNS
+    return max(_align_down(BLOCK_VALUES // height), _COLUMN_ALIGNMENT)
+
+
 def _block_width(vectors: Matrix, height: int) -> int:
     """The number of columns in a block with `height` rows."""
-    if height <= _MAX_ROWS_OF_WIDE_BLOCK:
-        width = WIDE_BLOCK_COLUMNS
-    else:
-        aligned_width = _align_down(BLOCK_VALUES // height)
-        width = max(aligned_width, _COLUMN_ALIGNMENT)
+    width = _array_block_width(height)
     if not isinstance(vectors, Rows):
         return width
 

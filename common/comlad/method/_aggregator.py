@@ -164,11 +164,12 @@ class RoundAggregator:
         distances = _distances(vectors, values) if needs_distances else ()
         return Aggregate(values, distances=distances)
 
-    def _aggregate_rows(
-        self, rows: Rows, context: Context, needs_distances: bool, *, merges_rows: bool = True
-    ) -> Aggregate:
+    def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
         out = recycled(rows.shape[1], self._aggregate_dtype)
-        values = self.aggregation.aggregate_lazy_rows(rows, context, out, merges_rows=merges_rows)
+        # The columns of a mask form an array if the model is small. Both forms must agree.
+        values = self.aggregation.aggregate_lazy_rows(
+            rows, context, out, rounds_like_array=self.uses_shared_mask
+        )
         distances = _distances(rows, values) if needs_distances else ()
         return Aggregate(values, is_scratch=True, distances=distances)
 
@@ -295,8 +296,7 @@ class _BlockMaskAggregator(_MaskAggregator):
         self, vectors: Any, count: int, context: Context, needs_distances: bool
     ) -> Aggregate:
         rows = Rows(vectors, count, self.dtype)
-        # Without merged rows, the result has the same bits as that of `_MaskAggregator`.
-        return self._aggregate_rows(rows, context, needs_distances, merges_rows=False)
+        return self._aggregate_rows(rows, context, needs_distances)
 
 
 class _BlockAggregator(RoundAggregator):

@@ -188,13 +188,13 @@ def test_rows_with_32_bit_indices_can_be_read_beyond_their_range() -> None:
     assert rows[:, 2**32 : 2**32 + 2].tolist() == [[0, 0]]
 
 
-def test_unmerged_rows_have_the_bits_of_their_matrix() -> None:
+def test_rows_can_have_the_bits_of_their_matrix() -> None:
     matrix = fresh_rng().standard_normal((10, 70_001), np.float32)
     rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
     aggregation = Aggregation.of(NNM)
     context = Context(2, fresh_rng)
 
     out = np.empty(matrix.shape[1])
-    found = aggregation.aggregate_lazy_rows(rows, context, out, merges_rows=False)
+    found = aggregation.aggregate_lazy_rows(rows, context, out, rounds_like_array=True)
 
     assert np.array_equal(found, aggregation(matrix, context))
