@@ -10,9 +10,8 @@ from typing import NamedTuple
 from comlad.method import DeviceMethod
 from comlad.process.resources import disk_warnings, memory_warnings
 
-# The model-sized arrays of a site: two versions of the global model, the memory that is shared with
-# the script, and the message.
-_SCRIPT_MODELS = 3.5
+# The measured peak of a site in model sizes, with the shared memory and the final model.
+_SCRIPT_MODELS = 4
 # Built-in training needs two versions of the global model, a local model and its gradient.
 _TRAINING_MODELS = 4
 # The versions of a device's state on disk: those of three rounds, and of two checkpoints.

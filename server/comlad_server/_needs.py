@@ -1,7 +1,7 @@
 """Estimate the server's memory and disk space before round 0, and warn if they do not fit.
 
 The estimates count the arrays that grow with the model. They leave out the training data, audits,
-and the memory that an evaluation needs.
+a selected best model, and the memory that an evaluation needs.
 """
 
 from typing import NamedTuple
@@ -53,11 +53,16 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
     state = model * _state_vectors(prepared)
     kept = _kept_count(method)
 
-    # A dense step builds the next state beside the current one. So does a sparse step, if a
-    # checkpoint or a download still reads the current one.
-    memory = 2 * state
-    if kept < method.width:  # the mask, the aggregate, and the old and new values there
-        memory += kept * (_INDEX_BYTES + 3 * method.dtype.itemsize)
+    # The next state is built next to the current one, unless it can take over that memory.
+    takes_over = (
+        method.downlink.mask_compressor is not None
+        and experiment.audit is None
+        and not prepared.evaluates_on_server
+        and not _optimizer_vectors(experiment.step)
+    )
+    memory = max(state, 2 * model) if takes_over else 2 * state
+    if kept < method.width:  # two rounds' masks, the aggregate, and the old and new values there
+        memory += kept * (2 * _INDEX_BYTES + 3 * method.dtype.itemsize)
     if experiment.downlink.bits is not None:  # the updates for devices that have missed rounds
         changed = kept if method.downlink.mask_compressor else method.width
         update = experiment.downlink.quantizer.max_bytes(changed)

@@ -88,6 +88,7 @@ class Recorder:
         if self._evaluation_task is not None:
             self._held_back_records.append(record)
         elif not is_evaluation_due:
+            del closed  # a checkpoint builds the new model, which can then reuse the old memory
             self._write([record])
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
@@ -137,9 +138,12 @@ class Recorder:
 
     async def save_last(self) -> None:
         """Write a checkpoint of all recorded rounds, unless it already exists."""
-        if self._save_task is not None:
-            await self._save_task
+        await self.finish_saving()
         self._save_if_due(at_the_end=True)
+        await self.finish_saving()
+
+    async def finish_saving(self) -> None:
+        """Wait for the checkpoint that is being written, if any."""
         if self._save_task is not None:
             await self._save_task
 

@@ -176,6 +176,7 @@ class TrainingRun:
             elif may_stop:
                 await recorder.record_all()
             elif self._records_before_opening:
+                await recorder.finish_saving()  # a checkpoint in progress still reads the old model
                 await recorder.record()
             connections.run_is_over = session.is_over
 
@@ -186,7 +187,7 @@ class TrainingRun:
         The work of hooks can take long, and must overlap with the next round.
         """
         method = self._session.method
-        return is_large(method.width, method.dtype) and not self._session.hooks
+        return is_large(method.width, method.dtype) and not self._worker.has_work_after_close
 
     async def _evaluate_at_sites(self) -> None:
         """Let the devices evaluate the initial model; raises RoundError if the server is stopped.

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from comlad.coordinator import SILENCE_S
 from comlad.errors import RoundError
-from comlad.rounds import Announce, Compute, FetchStates, StateRequest, Work
+from comlad.rounds import Announce, Compute, FetchStates, RoundHook, StateRequest, Work
 from comlad.session import ClosedRound, Session
 from comlad_server._connections import Connections
 from comlad_server._uploads import StateUploads
@@ -38,6 +38,12 @@ class HookWorker:
         self._finished_at = -math.inf
         self._longest_round_s = 0.0
         self._uploads.request(self._wanted_states())
+
+    @property
+    def has_work_after_close(self) -> bool:
+        """True if any hook, such as an audit, works on rounds that have closed."""
+        default = RoundHook.work_after_close
+        return any(type(hook).work_after_close is not default for hook in self._session.hooks)
 
     async def while_waiting(self) -> None:
         """Let the hooks react to a change, such as a state that has arrived late."""

@@ -156,7 +156,6 @@ class PreparedRun(LoadedRun):
         assert not isinstance(attack, ExternalAttack)
         return device_group(self.method, keys, attack, experiment.attack_options, secrets)
 
-    @np.errstate(over="ignore", invalid="ignore")
     @cached_property
     def evaluates_on_server(self) -> bool:
         problem = self.experiment.problem
@@ -164,6 +163,7 @@ class PreparedRun(LoadedRun):
             return problem.evaluate is not None
         return can_evaluate(problem)
 
+    @np.errstate(over="ignore", invalid="ignore")
     def evaluate(
         self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
     ) -> Metrics:

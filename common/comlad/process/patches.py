@@ -2,8 +2,8 @@
 
 A sparse step does not modify the model. It returns a `Patch`: the old model, and the new values.
 The new model is built when it is first read. If nothing else refers to the old model by then, the
-patch takes over its memory. Otherwise, for example while a checkpoint is being written or a slow
-device downloads that model, it is copied. No reader can therefore ever see a vector change.
+patch takes over its memory. Otherwise, for example while that model is being evaluated or a slow
+device downloads it, it is copied. No reader can therefore ever see a vector change.
 """
 
 from typing import Any
