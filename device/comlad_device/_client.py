@@ -24,6 +24,7 @@ from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
 from comlad.method import Failure, FailureReason, LocalUpdate, ScriptUpdate
 from comlad.privacy import NoisyGradients
+from comlad.process.allocator import return_freed_memory
 from comlad.rounds import (
     Arithmetic,
     Assignment,
@@ -355,6 +356,7 @@ class Client:
                 case pb.FinalModel() if self.final is not None:
                     local = joined.group.method.local
                     await self._restore_final_state(stream, joined.group, event)
+                    return_freed_memory()  # makes room for the download
                     await self.final.receive(stream, event, joined.welcome, local)
                 case pb.Finished():
                     await stream.finish()

@@ -10,12 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from expected_errors import raises
 from samples import exchanging, first_plan
 
 from comlad.experiment import prepare, read_experiment
-from comlad.rounds import LastAccepted, device_messages
+from comlad.lazy import LazyVector
+from comlad.rounds import DeviceState, LastAccepted, device_messages
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
 
@@ -153,3 +155,29 @@ def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
 
     kept = [run for run, directory in directories.items() if directory.exists()]
     assert kept == ["newest", "extended", "paused"]
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: Any) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    if is_disk_full:
+        monkeypatch.setattr(os, "fsync", fail)
+    error = np.arange(300_000, dtype=np.float32)
+    group = PREPARED.device_group()
+    assignment = first_plan(PREPARED).assignment_for([0])
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        stored = files.store(LazyVector.of(error))
+        after = {0: DeviceState({"error": stored}, {})}
+        history = files.load()
+        history.add(assignment, [0], group.method.state, {}, after, payloads=[None])
+        files.save(history)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().final_state(0, None, group.method.state)
+
+    assert np.array_equal(stored, error)
+    assert len([*tmp_path.glob("*/*")]) == (0 if is_disk_full else 2)
+    assert is_disk_full or np.array_equal(loaded["error"], error)

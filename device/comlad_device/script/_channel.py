@@ -14,15 +14,15 @@ exchange these messages, in order:
     device   best      the best model and buffers, if wanted; "no-best" if there is none
 
 The *shared vector* has the size of the model, and lies in memory that both processes map. It
-carries the first vector of the messages above without a copy, and belongs to the side that received
-such a message last. The device writes a round's model into it, and the script replaces that model
-with its change. Without a shared vector, these vectors travel over the channel like all others.
+carries the model or the change in the messages above without a copy. The device writes a round's
+model into it, and the script replaces that model with its change. Only the side that has received
+the latest of these messages may use it. Without a shared vector, all vectors use the channel.
 
 A script with state sends a "snapshot" after each update. The device may send "restore" before a
 round or the final model; see `_snapshots.py`.
 
-With error feedback, the model of a round is not the global one. The global model then follows as a
-third vector whenever the script is to evaluate it.
+With error feedback, the model of a round is not the global one. If the script is to evaluate the
+global model, the device first sends "evaluate" with that model, and waits for "loaded".
 
 With [devices] overlap, the global model of a round arrives only after the script has trained that
 round. If the script is to evaluate it, the device then sends "score" with that model, and the

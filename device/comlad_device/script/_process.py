@@ -11,8 +11,6 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, cast
 
-import numpy as np
-
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
@@ -29,7 +27,6 @@ from comlad_device.script._snapshots import SnapshotVersions
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
 _EXIT_STATUS_S = 2.0  # the wait for the exit status of a script whose channel has closed
-_NO_WEIGHTS = np.empty(0)
 
 
 class ScriptError(ComladError):
@@ -192,10 +189,17 @@ class ScriptProcess:
 
         is_global = global_model is None and not overlaps
         is_due = self._is_evaluation_due(round) and not overlaps
-        if global_model is None or not is_due:
-            global_model = _NO_WEIGHTS
-        vectors = (self._to_shared(model), buffers, global_model)
-        self._send_with_facts("round", *vectors, number=round, is_global=is_global, evaluate=is_due)
+        if is_due and global_model is not None:
+            self._send_with_facts("evaluate", self._to_shared(LazyVector.of(global_model)), buffers)
+            self._receive()  # "loaded": the shared vector is free again
+        self._send_with_facts(
+            "round",
+            self._to_shared(model),
+            buffers,
+            number=round,
+            is_global=is_global,
+            evaluate=is_due and is_global,
+        )
 
     def score(self, model: Array, buffers: Array) -> None:
         """Let the script evaluate the global model of the round that it has trained, if due."""
@@ -263,7 +267,7 @@ class ScriptProcess:
         self._result = None
         self._restore_state()
         if len(model):
-            vectors = (self._to_shared(LazyVector.of(model)), buffers, _NO_WEIGHTS)
+            vectors = (self._to_shared(LazyVector.of(model)), buffers)
             self._send_with_facts("final", *vectors, is_global=True, evaluate=self._evaluates)
         else:
             self._send_with_facts("no-final")

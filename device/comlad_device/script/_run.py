@@ -234,17 +234,20 @@ class Run:
         while message.event == "score":
             self._score(message)
             message = self._snapshots.next_task()
+        if message.event == "evaluate":
+            self._evaluate_global_model(message)
+            message = self._site.receive()
         self._facts.update(RunFacts(**message.fields["facts"]))
         if message.event == "no-final":
             self._warn(_NO_FINAL_MODEL)
             self._scores.loaded(is_global=False)
             self._end_loop()
 
-        weights, buffers, global_weights = message.vectors
+        weights, buffers = message.vectors
         is_global = message.fields["is_global"]
         self._has_final_model = message.event == "final"
         if message.fields["evaluate"]:
-            self._load(weights if is_global else global_weights, buffers)
+            self._load(weights, buffers)
             self._scores.evaluate(is_leader=self._site.is_leader)
         tensors = self._load(weights, buffers)
         self._scores.loaded(is_global=is_global)
@@ -261,6 +264,13 @@ class Run:
         self._round = Round(self, message.fields["number"], start)
         self._buffers = buffers
         return self._round
+
+    def _evaluate_global_model(self, message: Message) -> None:
+        """Evaluate the global model, before a round that starts from a different model."""
+        self._facts.update(RunFacts(**message.fields["facts"]))
+        self._load(*message.vectors)
+        self._site.send("loaded")
+        self._scores.evaluate(is_leader=self._site.is_leader)
 
     def _score(self, message: Message) -> None:
         """Evaluate the global model of the round that the script has just trained."""

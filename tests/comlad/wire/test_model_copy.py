@@ -180,3 +180,33 @@ def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], key: str) -> Non
         small(downlink=downlink)
 
     assert caught.value.key == f"downlink.{key}"
+
+
+def test_updates_in_place_only_if_nothing_refers_to_the_previous_model() -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
+    after = states(prepared)
+
+    def receive(round: int) -> Any:
+        assignment = device.decoder.decode(device.message(after[round]))
+        assert isinstance(assignment, Assignment)
+        return assignment.model
+
+    first_address = receive(1).ctypes.data
+    part = receive(2)[:-1]
+    values = part.tolist()
+    third = receive(3)
+
+    assert part.ctypes.data == first_address
+    assert part.tolist() == values != third[:-1].tolist()
+
+
+def test_asks_for_the_whole_model_after_a_partly_applied_message() -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
+    after = states(prepared)
+    response = parse_response(device.message(after[2]))
+    response.round.model_updates.updates[1].values = b""
+
+    with pytest.raises(MessageError):
+        device.decoder.decode(response.SerializeToString())
+
+    assert device.receive(after[2]).model_float64

@@ -282,3 +282,19 @@ class TestPyTorch:
         model[3].weight += 1
 
         assert same == layout.frozen != ModelTensors(model, []).frozen_checksum()
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16", "float64"])
+def test_measures_the_change_from_the_rounded_weights(dtype: str, monkeypatch: Any) -> None:
+    monkeypatch.setattr("comlad_device.script._tensors._BLOCK_VALUES", 4)
+    model = {"head": np.ones(1, dtype), "transposed": np.zeros((2, 3), dtype).T}
+    shapes = {"head": (1,), "transposed": (3, 2)}
+    tensors = ModelTensors(model, ["head"])
+    vector = np.linspace(0.1, 0.7, 7, dtype=np.float32)
+
+    tensors.load(shapes, vector)
+    tensors.read_rounded_into(shapes, vector)
+    model["transposed"][2, 0] = 0
+
+    expected = [0, 0, 0, 0, 0, 0.6, 0]
+    assert tensors.subtract_from(shapes, vector) == pytest.approx(expected, rel=1e-3, abs=0)
