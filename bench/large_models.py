@@ -144,9 +144,11 @@ def _run(workload: Workload, checkout: Path) -> dict[str, Any]:
             )
             for device in range(workload.sites)
         ]
+        if any(script.wait() for script in scripts):
+            raise RuntimeError("the measurement is invalid, because a script failed")
         _, status, usage = os.wait4(server.pid, 0)
-        if status or any(script.wait() for script in scripts):
-            raise RuntimeError("the measurement is invalid, because the run failed")
+        if status:
+            raise RuntimeError("the measurement is invalid, because the server failed")
 
         run: dict[str, Any] = json.loads((directory / "site.json").read_text())
         last_peaks = run["peak_bytes"]["end"]

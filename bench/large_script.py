@@ -18,6 +18,7 @@ import comlad
 
 TENSOR_VALUES = 10**6
 INITIAL_VALUE = 2**-6
+_CONNECT_TIMEOUT_S = 300.0  # ends the benchmark if the server has failed
 
 
 def main() -> None:
@@ -34,7 +35,7 @@ def main() -> None:
 
     join = comlad.join  # imports its modules, which are not counted
     own_bytes = _status_bytes(os.getpid(), "VmRSS")
-    with join(model, **options) as run:
+    with join(model, connect_timeout=_CONNECT_TIMEOUT_S, **options) as run:
         device_process = psutil.Process().children()[0]
         pids = {"script": os.getpid(), "device": device_process.pid, "server": settings["server"]}
         meter = _Meter(pids if device == 0 else {})
