@@ -213,7 +213,7 @@ class RobustAveraging(Validated):
             self._certified[client] = int(count)
 
         self._rng = np.random.default_rng(self.rng)
-        # Maps each client to the first sample count that it reported.
+        # Maps each client to the latest sample count that it has reported.
         self._reported: dict[Any, int] = {}
         self._warnings: list[str] = []  # the previous round's warnings about weights
         self._previous: NDArray[np.float64] | None = None  # the previous round's aggregate
@@ -231,7 +231,7 @@ class RobustAveraging(Validated):
         self._rejected: set[Any] = set()
 
     def record_sample_count(self, client: Any, count: Any, key: str) -> None:
-        """Record a client's sample count, unless it has reported one before.
+        """Record a client's sample count, unless the client has already replied in this round.
 
         Args:
             client: The client's ID or name.
@@ -248,14 +248,15 @@ class RobustAveraging(Validated):
         if not is_sample_count(count):
             message = f"{key} must be {SAMPLE_COUNT_REQUIREMENT}, but is {reprlib.repr(count)}"
             raise MessageError(message, key=key)
-        self._reported.setdefault(client, int(count))
+        if not self._has_replied(client):
+            self._reported[client] = int(count)
 
     def accept(self, client: Any, metrics: Metrics, trained: Trained | None = None) -> None:
         """Keep a validated reply, unless the client has already replied in this round.
 
         `trained` is None for a reply that contains only metrics, as in an evaluation round.
         """
-        if client in self.accepted or client in self._rejected:
+        if self._has_replied(client):
             return
         self.accepted[client] = metrics
         if trained is not None:
@@ -306,6 +307,9 @@ class RobustAveraging(Validated):
         weights, f = self._weights()
         left_out = int(weights.sum()) - sum(report_weights)
         return trimmed_averages(reports, np.array(report_weights), f=max(f - left_out, 0))
+
+    def _has_replied(self, client: Any) -> bool:
+        return client in self.accepted or client in self._rejected
 
     def _checked_weights(self) -> tuple[NDArray[np.int64], int]:
         """Return the weights of the accepted replies, and the f to pass to the aggregator.

@@ -53,8 +53,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         aggregator: A kind, an [aggregator] table as a dictionary, or an aggregator object.
         f: The number or fraction of a round's nodes that may be Byzantine. With weights, a fraction
             refers to the samples, and a number assumes that the largest nodes are Byzantine.
-        weights: "samples" weights each node by the first sample count that it reports. None weights
-            all nodes equally.
+        weights: "samples" weights each node by its latest sample count. None weights all
+            nodes equally.
         samples: Certified sample counts by node ID, which limit each node's weight. Unlisted nodes
             are rejected, and a fractional f refers to the sum of these counts.
         cap: The maximum fraction of the weight for one node.

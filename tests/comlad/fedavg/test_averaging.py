@@ -74,11 +74,20 @@ def test_a_missing_client_does_not_lower_f() -> None:
     assert "20 of the 30 samples" in log[-1]
 
 
-def test_the_first_number_of_a_client_stays() -> None:
-    (averaging, _) = weighted("mean", 0)
+def test_the_weight_follows_the_latest_count_up_to_the_certified_one() -> None:
+    averaging, _ = weighted("mean", 0, certified={0: 30, 1: 90})
     replies = [arrays(0, 1), arrays(4, 1)]
 
-    assert [run(averaging, [30, count], replies)[0] for count in (10, 10**9)] == [1, 1]
+    assert [run(averaging, [30, count], replies)[0] for count in (10, 30, 10**9)] == [1, 2, 3]
+
+
+def test_a_second_reply_in_a_round_does_not_change_the_weight() -> None:
+    averaging, _ = weighted("mean", 0)
+    run(averaging, [30, 10], [arrays(0, 1), arrays(4, 1)])
+
+    averaging.record_sample_count(1, 90, "n")
+
+    assert averaging.average_metrics() == {"loss": 1}
 
 
 @pytest.mark.parametrize("count", [None, 0, -3, 2.5, True, "9", math.nan, math.inf, 1e300, [5]])
