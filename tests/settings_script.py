@@ -15,7 +15,7 @@ import comlad
 
 def main() -> None:
     model = {"w": np.zeros(1)}
-    with comlad.join(model) as run:
+    with comlad.join(model, evaluate=lambda model: {"weight": model["w"].item()}) as run:
         with Path("starts").open("a", encoding="utf-8") as file:
             print(run.id, run.name, file=file)
         step = run.config["step"]

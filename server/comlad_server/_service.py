@@ -23,7 +23,6 @@ from comlad.wire import (
     ReadyClaims,
     encode_dataset,
     encode_estimator_state,
-    encode_finished,
     encode_scaled_problem,
     encode_welcome,
     parse_failure,
@@ -227,9 +226,10 @@ class TrainingService:
 
     def _has_seen_end(self, join: pb.Join) -> bool:
         """Return True if the run is over, and the process has already taken part in its end."""
-        is_same_run = join.last_run.run_id == self._run_id
         finished = self._connections.unnotified.finished
-        return is_same_run and finished == encode_finished(join.last_run.rounds)
+        if finished is None or join.last_run.run_id != self._run_id:
+            return False
+        return pb.TrainResponse.FromString(finished).finished.rounds == join.last_run.rounds
 
     async def _serve_stream(self, stream: Stream, context: _Context, call: Call) -> None:
         if call.identity is not None:  # a suspended certificate must not rejoin with other ids

@@ -146,17 +146,19 @@ class TestChangedSettings:
 def test_a_site_takes_part_in_one_run_after_another() -> None:
     address = free_address()
     with site(address, *DEVICE, "--keep-running", "--save=models", "--", *SCRIPT) as device:
-        first_weight, first = finish(experiment(step=1), address, "first")
+        selecting = experiment(step=1) | {"evaluation": {"maximize": "site_weight"}}
+        first_weight, first = finish(selecting, address, "first")
+        assert first["best"]["rounds"] == 4
 
         # The finished run is served again. The device asks, but does not join.
         with loopback_server(
-            experiment(step=1), Path("first"), listen=address, resume=True, stay_s=PATIENCE_S
+            selecting, Path("first"), listen=address, resume=True, stay_s=PATIENCE_S
         ) as server:
             server.finish()
         assert server.count("told") == 1
         assert len(started_scripts()) == 1
 
-        extended_weight, _ = finish(experiment(step=1, rounds=6), address, "first")
+        extended_weight, _ = finish(selecting | {"rounds": 6}, address, "first")
 
         # The script fails in this run, because its setting is missing.
         with loopback_server(experiment("broken"), Path("broken"), listen=address) as server:
