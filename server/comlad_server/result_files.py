@@ -40,7 +40,7 @@ from comlad_server.output_directory import (
     summary_in,
 )
 from comlad_server.restarts import Restart
-from comlad_server.run_file import RunInfo, read_run_file, write_run_file
+from comlad_server.run_file import RunInfo, read_run_file, recorded_restarts, write_run_file
 
 logger = logging.getLogger(__name__)
 _EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
@@ -85,9 +85,7 @@ class Results(AbstractContextManager["Results"]):
         self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
         self.restart: Restart | None = None
         self.totals = ServerTotals(experiment.devices.count)
-        self._best_rounds: int | None = (
-            None  # the number of rounds that produced the model in best/
-        )
+        self._best_rounds: int | None = None  # the rounds that produced the model in best/
 
         with writing(directory), ExitStack() as on_error:
             directory.mkdir(parents=True, exist_ok=True)
@@ -111,9 +109,13 @@ class Results(AbstractContextManager["Results"]):
                 self.restart = Restart(self.rounds, again, file=str(resumed.path))
                 remove_newer_checkpoints(directory, self.rounds)
 
+            self.run = run or identify_run(
+                directory, experiment, resumed, resume=resume, overwrite=overwrite
+            )
             kept_bytes = 0 if resumed is None else resumed.rounds_bytes
             if resumed is not None or (is_restart and not overwrite):
                 self._restore_totals(kept_bytes)
+            self.totals.restarts = recorded_restarts(directory, self.run) or self.totals.restarts
             if self.restart is not None:
                 self.totals.add_restart(self.restart)
             self._rounds_file.truncate(kept_bytes)
@@ -122,10 +124,7 @@ class Results(AbstractContextManager["Results"]):
 
             _remove_final_files(directory)
             write_experiment_file(directory, experiment)
-            self.run = run or identify_run(
-                directory, experiment, resumed, resume=resume, overwrite=overwrite
-            )
-            write_run_file(directory, self.run, experiment)
+            write_run_file(directory, self.run, experiment, self.totals.restarts)
             self._open_files = on_error.pop_all()
 
     def __exit__(self, *_: object) -> None:

@@ -4,12 +4,13 @@ A run gets a random id when it first starts, and keeps it whenever it is resumed
 computes depends on the id.
 
 experiment.toml has only the latest settings. The settings that training scripts can read may change
-with each resume, so their history is kept together with the id.
+with each resume, so their history is kept together with the id. run.json also lists the restarts,
+because a process may crash before it has written a checkpoint.
 """
 
 import json
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
@@ -98,9 +99,22 @@ def read_run_file(directory: Path, experiment: Experiment) -> RunInfo | None:
     return None
 
 
-def write_run_file(directory: Path, run: RunInfo, experiment: Experiment) -> None:
+def recorded_restarts(directory: Path, run: RunInfo) -> list[Mapping[str, int]]:
+    """The restarts in run.json; empty if the file is unreadable or belongs to a different run."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        table = json.loads((directory / RUN_FILE).read_bytes())
+        if table["run_id"] == run.id:
+            return list(table["resumed"])
+    return []
+
+
+def write_run_file(
+    directory: Path, run: RunInfo, experiment: Experiment, restarts: Sequence[Mapping[str, int]]
+) -> None:
     """Write run.json, so that the run keeps its id even if it crashes before any checkpoint."""
     table = run.to_table() | {"fixed_settings_sha256": _settings_digest(experiment)}
+    if restarts:
+        table["resumed"] = restarts
     with replacing(directory / RUN_FILE) as file:
         file.write(json.dumps(table, indent=2).encode() + b"\n")
 

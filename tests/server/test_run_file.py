@@ -62,6 +62,19 @@ def test_the_checkpoint_keeps_the_id_which_does_not_affect_the_results(tmp_path:
     assert again["bytes"] == first["bytes"]
 
 
+def test_lists_every_crash_before_the_first_checkpoint(tmp_path: Path) -> None:
+    id_after_start(tmp_path, SCRIPTS, resume=True)
+
+    for finished_rounds in (3, 1):
+        (tmp_path / "rounds.jsonl").write_text("{}\n" * finished_rounds)
+        with Results(tmp_path, SCRIPTS, resume=True) as results:
+            restarts = results.totals.restarts
+
+    assert restarts == [{"round": 0, "again": 3}, {"round": 0, "again": 1}]
+    with Results(tmp_path, SCRIPTS, overwrite=True) as results:
+        assert not results.totals.restarts
+
+
 def test_the_history_omits_unchanged_settings_and_repeated_rounds() -> None:
     run = RunInfo.new()
 
