@@ -6,12 +6,15 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from comlad.config import read_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
     PreparedRun,
     model_file,
+    read_start,
     with_earlier_scales,
     write_experiment,
 )
@@ -21,7 +24,6 @@ from comlad.runs import read_summary
 from comlad_server.checkpoint_files import ROUND_PATTERN, list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
 
-# The directory of the best model.
 # The files that a run writes when it ends.
 FINAL_FILES = (
     "summary.json",
@@ -57,7 +59,8 @@ def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] |
     """Return the summary if the directory contains a finished run of exactly this experiment.
 
     Raises:
-        ConfigError: The run's checkpoint shows that the data or a plug-in has changed.
+        ConfigError: The run's checkpoint shows that the data or a plug-in has changed, or the
+            run has evaluated a model that has changed since.
     """
     summary = summary_in(directory)
     if not summary or "stopped" in summary:
@@ -75,7 +78,20 @@ def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] |
     except ConfigError as error:
         if error.code != "unreadable":  # a finished run does not need its checkpoint
             raise
+    _check_evaluated_model(directory, prepared.experiment)
     return summary
+
+
+def _check_evaluated_model(directory: Path, experiment: Experiment) -> None:
+    """Raise ConfigError if a finished evaluation is not that of the model now in `start_from`."""
+    path = directory / "model.npy"
+    if experiment.rounds > 0 or not experiment.start_from or not path.exists():
+        return
+    evaluated = np.load(path, mmap_mode="r")
+    if not np.array_equal(evaluated, read_start(experiment.start_from, dtype=evaluated.dtype)):
+        problem = f"{directory} contains the evaluation of an earlier model"
+        message = f"{problem} from {experiment.start_from}; choose a different --out"
+        raise ConfigError(message, key="--out", code="exists")
 
 
 def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: bool) -> None:

@@ -99,6 +99,18 @@ def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) ->
     assert run(scripts(), "out") == 2  # the result is protected like any other
 
 
+def test_does_not_present_an_old_evaluation_as_that_of_a_new_model() -> None:
+    tables = own_data(rounds=0, start_from="evaluated")
+    options = ["--data=own-{device}.npz", "--report", "--resume"]
+    assert run(own_data(), "evaluated", *options) == 0
+    assert run(tables, "out", *options) == 0
+    assert run(tables, "out", *options) == 0
+
+    assert run(own_data(rounds=6), "evaluated", *options) == 0
+
+    assert run(tables, "out", *options) == 2
+
+
 def test_names_a_site_without_metrics() -> None:
     assert run(scripts("silent-0"), "out") == 0
 
