@@ -1,33 +1,43 @@
 """A training script that adds `run.config["step"]` to its only weight in each round.
 
-With the argument "early", it reads the step only once, before its loop. In round 2, it waits for as
-long as the file "hold" exists. Each start appends the run's id and name to the file "starts".
+With the argument "early", it reads the step only once, before its loop, and keeps it in its state.
+With "decay", it also halves the step after each round. In round 2, it waits for as long as the file
+"hold" exists. Each start appends the run's id and name to the file "starts".
 """
 
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 import comlad
 
 
+def evaluate(model: dict[str, Any]) -> dict[str, float]:
+    return {"weight": model["w"].item()}
+
+
 def main() -> None:
     model = {"w": np.zeros(1)}
-    with comlad.join(model, evaluate=lambda model: {"weight": model["w"].item()}) as run:
+    state: dict[str, float] = {}
+    with comlad.join(model, evaluate=evaluate, state=state) as run:
         with Path("starts").open("a", encoding="utf-8") as file:
             print(run.id, run.name, file=file)
-        step = run.config["step"]
+        if "early" in sys.argv:
+            state["step"] = run.config["step"]
 
         for round in run:
             if "early" not in sys.argv:
-                step = run.config["step"]
+                state["step"] = run.config["step"]
             while round.number == 2 and Path("hold").exists():
                 Path("holding").touch()
                 time.sleep(0.01)
-            model["w"] += step
+            model["w"] += state["step"]
             round.send(samples=1)
+            if "decay" in sys.argv:
+                state["step"] /= 2
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from expected_errors import raises
 from loopback import loopback_server
 
 import comlad
+from comlad.errors import ComladError
 from comlad.runs import RunReader
 from comlad_lab.replay import replay_run
 from comlad_lab.text import describe_summary
@@ -30,6 +31,7 @@ DEVICE = [sys.executable, "-m", "comlad_device"]
 @pytest.fixture(autouse=True)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     comlad.save_initial({"w": np.zeros(1)}, "initial.safetensors")
 
 
@@ -92,7 +94,6 @@ class TestChangedSettings:
 
         assert weight == 2 * 1 + 3 * 10
         assert started_scripts() == [f"{summary['run_id']} first"]
-        assert "anything that it built from the old value before the loop" in site_log()
         assert summary["script_history"] == [
             {"from_round": 0, "rounds": 4, "device_count": 1, "config": {"step": 1}},
             {"from_round": 2, "rounds": 5, "device_count": 1, "config": {"step": 10}},
@@ -120,7 +121,19 @@ class TestChangedSettings:
                 summary = server.stop()
 
         assert summary["rounds"] == 2
-        assert "run.config['step'] has changed from 1 to 10, but the script has not" in site_log()
+        assert "run.config['step'] has changed from 1 to 10, but the script read" in site_log()
+
+    def test_a_script_whose_state_has_decayed_the_old_value_fails(self) -> None:
+        tables = experiment(rounds=2, step=1)
+        tables["devices"]["command"] = [*SCRIPT, "early", "decay"]
+        comlad.run(tables, out="out", progress=False)
+
+        with pytest.raises(ComladError, match="was computed from the old value"):
+            changes = {"rounds": 3, "script.step": 10}
+            comlad.run(tables, changes, out="out", resume=True, progress=False)
+
+        resumed = comlad.run(tables, {"rounds": 3}, out="out", resume=True, progress=False)
+        assert resumed.model.item() == 1 + 0.5 + 0.25
 
     @pytest.mark.parametrize("mode", ["loop", "early"])
     def test_a_replay_follows_the_recorded_values_or_refuses(self, mode: str) -> None:

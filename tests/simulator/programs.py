@@ -343,7 +343,8 @@ class _Script(ScriptProcess):
         site = self._site
         if event == "welcome":
             self._reader = FactReader(RunFacts(**fields["facts"]))
-            self.known_facts = Facts(self._reader.facts.id, RunConfig(self._reader)["shift"])
+            shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
+            self.known_facts = Facts(self._reader.facts.id, shift)
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
             self._answers.append(Message("ready", ready, [self.trained_from]))

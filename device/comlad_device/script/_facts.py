@@ -4,7 +4,8 @@ A resumed run may have a different number of rounds, a different number of devic
 [script] settings. The device sends the current facts with every round. However, a script may have
 built something from an old value, such as an optimizer or a schedule. Each read is therefore
 recorded, and an update is sent only if the script last saw the current value of every fact that it
-has ever read.
+has ever read. Code before the loop cannot run again, so a change of a fact that it has read needs a
+fresh script. `_settings.py` keeps that script's restored state from bringing the old value back.
 """
 
 import json
@@ -60,47 +61,46 @@ class FactReader:
     Attributes:
         facts: The current facts. Reading them directly is not recorded.
         seen: The value that the script saw when it last read each fact.
+        seen_before_loop: The values that it saw before its first round.
     """
 
     def __init__(self, facts: RunFacts) -> None:
         self.facts = facts
         self.seen: Readings = {}
+        self.seen_before_loop: Readings = {}
         self._current = facts.readings()
-        self._seen_before_loop: Readings | None = None  # None until the first round
+        self._is_in_loop = False
+        self._read_in_loop: set[str] = set()
 
     def read(self, name: str) -> RunFacts:
         """Record that the script reads a fact, and return the current facts."""
         self.seen[name] = self._current.get(name, _UNSET)
+        if self._is_in_loop:
+            self._read_in_loop.add(name)
+        else:
+            self.seen_before_loop[name] = self.seen[name]
         return self.facts
 
     def update(self, facts: RunFacts) -> None:
         """Begin a round with these facts."""
-        if self._seen_before_loop is None:
-            self._seen_before_loop = dict(self.seen)
+        self._is_in_loop = True
         self.facts = facts
         self._current = facts.readings()
 
     def outdated_reason(self) -> str | None:
         """Explain why the script must not send its update; None if it may."""
-        changes = self.facts.changes_since(self.seen)
-        if not changes:
+        if changes := self.facts.changes_since(self.seen_before_loop):
+            problem = "the script read the old value before its loop"
+            fix = "start the script again, or read the value only inside the loop"
+        elif changes := self.facts.changes_since(self.seen):
+            problem = "the script has not read the new value"
+            fix = "start the script again, or read the value in every round before round.send()"
+        else:
             return None
-        return (
-            f"{', and '.join(changes.values())}, but the script has not read the new value; read "
-            "it inside the loop before round.send(), or start the script again"
-        )
+        return f"{', and '.join(changes.values())}, but {problem}; {fix}"
 
-    def take_warnings(self) -> list[str]:
-        """Warn once about each changed fact that the script also read before its loop."""
-        before_loop = self._seen_before_loop or {}
-        warnings = []
-        for name, change in self.facts.changes_since(before_loop).items():
-            del before_loop[name]
-            warnings.append(
-                f"{change}; the script has read the new value, but anything that it built from "
-                "the old value before the loop is unchanged"
-            )
-        return warnings
+    def has_read_in_loop(self, name: str) -> bool:
+        return name in self._read_in_loop
 
 
 class RunConfig(Mapping[str, Any]):

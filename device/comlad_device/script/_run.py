@@ -117,7 +117,7 @@ class Run:
     """A device's participation in a run: a context manager, and an iterator over its rounds.
 
     `config`, `rounds` and `device_count` can change when the server resumes the run, so read them
-    inside the loop. `Round.send` refuses an update that may depend on an outdated value.
+    only inside the loop. `Round.send` refuses an update that may depend on an outdated value.
 
     Attributes:
         id: The run's random id, as 32 hexadecimal digits. A resumed run keeps its id.
@@ -151,7 +151,8 @@ class Run:
         try:
             self._scores = Scores(model, keep_local, evaluate)
             tensors = ModelTensors(model, keep_local, buffers)
-            self._snapshots = SnapshotSender(self._site, ScriptState(model, keep_local, state))
+            self._state = ScriptState(model, keep_local, state)
+            self._snapshots = SnapshotSender(self._site, self._state)
             self._site.connect(self._cleanup)
             self._site.send("join", **options)
             welcome = self._receive_welcome(tensors, state)
@@ -224,6 +225,7 @@ class Run:
         if self._has_final_model:
             raise StopIteration
 
+        self._state.begin(self._facts.seen_before_loop)
         message = self._snapshots.next_task()
         self._facts.update(RunFacts(**message.fields["facts"]))
         weights, buffers, global_weights = message.vectors
@@ -445,8 +447,8 @@ class Round:
             if reason is not None:
                 run._site.send("outdated", reason=reason)
                 raise ComladError(reason, code="mismatch")
-        for warning in run._facts.take_warnings():
-            self._warn(warning)
+        if run._state.conflict is not None:  # a fresh script would restore the same state
+            run._state.conflict.check(run._facts)
 
     def _require_open(self, method: str) -> None:
         if not self.is_open:

@@ -52,7 +52,6 @@ class SnapshotSender:
 
     def next_task(self) -> Message:
         """End the previous round, and return the device's next message once the state fits it."""
-        self._state.begin()
         self.send_if_due()
         message = self._site.receive()
         if message.event != "restore":

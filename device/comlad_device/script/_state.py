@@ -9,7 +9,6 @@ Snapshots are pickles. They stay on the site, and never come from the network.
 """
 
 import io
-import logging
 import pickle
 import random
 from collections.abc import Iterator, Mapping, MutableMapping, MutableSequence, MutableSet
@@ -21,9 +20,9 @@ import numpy as np
 
 from comlad.errors import ConfigError, describe_exception
 from comlad.tensors import is_torch
+from comlad_device.script._facts import Readings
+from comlad_device.script._settings import Conflict, Origin, Slot, find_slots, reconcile
 from comlad_device.script._tensors import ModelTensors
-
-logger = logging.getLogger("comlad")
 
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))
@@ -33,7 +32,7 @@ _START_OVER = "undo the change to the script, or rename the entry to start from 
 class _Snapshot(NamedTuple):
     contents: dict[str, Any]  # of each anchor, by its path, such as "state['optimizer']"
     local: dict[str, Any]  # the `keep_local` tensors by name
-    settings: dict[str, float]  # the numbers in the objects' states when the loop started
+    origin: Origin
 
 
 class ScriptState:
@@ -47,6 +46,7 @@ class ScriptState:
     Attributes:
         signature: A digest of the names, types and shapes in the state. Snapshots only fit a state
             with the same signature. It is empty if the script has no state.
+        conflict: The restored settings that may contain the old value of a fact, if any.
 
     Raises:
         ConfigError: The state contains a value that cannot be saved or restored.
@@ -60,7 +60,8 @@ class ScriptState:
         self._keep_local = keep_local
         self._state = state
         self._anchors = _find_anchors(state)
-        self._settings: dict[str, float] = {}
+        self._origin = Origin(facts={}, settings={})
+        self.conflict: Conflict | None = None
         self._initial: bytes | None = None  # the snapshot from the start of the loop
 
         self.signature = ""
@@ -68,11 +69,16 @@ class ScriptState:
             self.signature = self._compute_signature()
             self._pickled(self._contents())  # fail now, and not after the first round
 
-    def begin(self) -> None:
-        """Take the current state as the initial one. Only the first call has an effect."""
+    def begin(self, facts: Readings) -> None:
+        """Take the current state as the initial one. Only the first call has an effect.
+
+        Args:
+            facts: The facts about the run that the script has read so far.
+        """
         if self._initial is None:
             self._anchors = _find_anchors(self._state)
-            self._settings = _settings_of(self._anchors)
+            slots = self._slots_in(self._contents())
+            self._origin = Origin(dict(facts), {path: slot.value for path, slot in slots.items()})
             self._initial = self.capture()
 
     def capture(self) -> bytes:
@@ -84,7 +90,7 @@ class ScriptState:
                 raise _state_error(f"{problem}; create it before the loop, or leave it out")
 
         local = {name: _copy_of(tensor) for name, tensor in self._local_tensors().items()}
-        return self._pickled(_Snapshot(self._contents(), local, self._settings))
+        return self._pickled(_Snapshot(self._contents(), local, self._origin))
 
     def restore(self, snapshot: bytes | None) -> None:
         """Return to a result of `capture`, or to the initial state if `snapshot` is None.
@@ -100,6 +106,13 @@ class ScriptState:
             problem = f"cannot read the saved state ({describe_exception(error)})"
             raise _state_error(f"{problem}; {_START_OVER}") from error
 
+        if snapshot is None:
+            self._origin = saved.origin
+            self.conflict = None
+        else:
+            slots = self._slots_in(saved.contents)
+            self._origin, self.conflict = reconcile(saved.origin, self._origin, slots)
+
         # Objects come last, because their states may refer to the other anchors.
         for path in sorted(self._anchors, key=lambda path: _is_object(self._anchors[path])):
             try:
@@ -108,9 +121,15 @@ class ScriptState:
                 problem = f"the saved state does not fit {path} ({describe_exception(error)})"
                 raise _state_error(f"{problem}; {_START_OVER}") from error
         self._restore_local_tensors(saved.local)
-        if snapshot is not None:
-            self._warn_of_replaced_settings(saved.settings)
-        self._settings = saved.settings
+
+    def _slots_in(self, contents: Mapping[str, Any]) -> dict[str, Slot]:
+        """The settings in a result of `_contents`. Random generators have none."""
+        anchor_ids = {id(anchor) for anchor in self._anchors.values()}
+        slots: dict[str, Slot] = {}
+        for path, anchor in self._anchors.items():
+            if _has_state_dict(anchor) or not _is_object(anchor):
+                slots |= find_slots(path, contents.get(path), anchor_ids)
+        return slots
 
     def _contents(self) -> dict[str, Any]:
         return {path: _contents_of(anchor) for path, anchor in self._anchors.items()}
@@ -143,19 +162,6 @@ class ScriptState:
             else:
                 problem = f"the local tensor {name!r} has changed its shape or type in the loop"
                 raise _state_error(f"{problem}; give it its final form before comlad.join")
-
-    def _warn_of_replaced_settings(self, saved: dict[str, float]) -> None:
-        """Warn if a restored object overrides a setting, such as a new learning rate."""
-        for path, value in self._settings.items():
-            earlier = saved.get(path, value)
-            if earlier != value:
-                logger.warning(
-                    "comlad: the script now sets %s to %s instead of %s, but the restored state "
-                    "replaces this value; to change it during a run, set it inside the loop",
-                    path,
-                    value,
-                    earlier,
-                )
 
     def _compute_signature(self) -> str:
         parts = {**self._anchors, **self._local_tensors()}
@@ -215,23 +221,6 @@ def _children(path: str, container: Any) -> Iterator[tuple[str, Any]]:
     entries = container.items() if isinstance(container, Mapping) else enumerate(container)
     for key, child in entries:
         yield f"{path}[{key!r}]", child
-
-
-def _settings_of(anchors: Mapping[str, Any]) -> dict[str, float]:
-    """The plain numbers in the `state_dict` of each object, such as its learning rate, by path."""
-    settings: dict[str, float] = {}
-
-    def visit(path: str, value: Any) -> None:
-        if isinstance(value, int | float) and value == value:  # noqa: PLR0124  # not NaN
-            settings[path] = value
-        elif isinstance(value, Mapping | list | tuple):
-            for child_path, child in _children(path, value):
-                visit(child_path, child)
-
-    for path, anchor in anchors.items():
-        if _has_state_dict(anchor):
-            visit(path, anchor.state_dict())
-    return settings
 
 
 def _contents_of(anchor: Any) -> Any:

@@ -12,10 +12,10 @@ FIRST = RunFacts("0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "
 
 
 def after_change(read: Callable[[RunConfig], object], config: dict[str, Any]) -> FactReader:
-    """A reader whose script has read its settings before the loop, and which is then resumed."""
+    """A reader whose script has read its settings in the first round, and which is then resumed."""
     reader = FactReader(FIRST)
-    read(RunConfig(reader))
     reader.update(FIRST)
+    read(RunConfig(reader))
     reader.update(replace(FIRST, name="renamed", config=FIRST.config | config))
     return reader
 
@@ -39,8 +39,17 @@ def test_a_changed_value_is_outdated_until_it_is_read_again(read: Any, change: A
     read(RunConfig(reader))
 
     assert reader.outdated_reason() is None
-    assert len(reader.take_warnings()) == 1
-    assert reader.take_warnings() == []
+
+
+def test_a_value_from_before_the_loop_stays_outdated_even_if_it_is_read_again() -> None:
+    reader = FactReader(FIRST)
+    config = RunConfig(reader)
+    assert config["lr"] == 1
+
+    reader.update(replace(FIRST, config={"lr": 2}))
+
+    assert config["lr"] == 2
+    assert "from 1 to 2, but the script read the old value before" in str(reader.outdated_reason())
 
 
 @pytest.mark.parametrize("read", [repr, lambda config: config["sizes"]])
@@ -48,7 +57,6 @@ def test_a_value_that_was_never_read_may_change(read: Any) -> None:
     reader = after_change(read, {"lr": 2})
 
     assert reader.outdated_reason() is None
-    assert reader.take_warnings() == []
 
 
 @pytest.mark.parametrize("name", ["rounds", "device_count"])

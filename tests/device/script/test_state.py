@@ -15,7 +15,7 @@ from comlad_device.script._state import ScriptState
 
 def begun(state: Any, model: Any = None, keep_local: tuple[str, ...] = ()) -> ScriptState:
     script_state = ScriptState(model or {"w": np.zeros(2)}, list(keep_local), state)
-    script_state.begin()
+    script_state.begin(facts={})
     return script_state
 
 
@@ -64,7 +64,7 @@ def test_includes_changes_between_join_and_the_loop_in_the_initial_state() -> No
     script_state = ScriptState({"w": np.zeros(2)}, [], state)
     schedule = state["schedule"] = Schedule()
     schedule.rate = 7.0
-    script_state.begin()
+    script_state.begin(facts={})
     schedule.step()
 
     script_state.restore(None)
