@@ -2,7 +2,8 @@
 
 With the argument "early", it reads the step only once, before its loop, and keeps it in its state.
 With "decay", it also halves the step after each round. In round 2, it waits for as long as the file
-"hold" exists. Each start appends the run's id and name to the file "starts".
+"hold" exists. Each start appends the run's id and name to the file "starts". If the file "edited"
+exists, the state has a different structure.
 """
 
 import sys
@@ -21,7 +22,9 @@ def evaluate(model: dict[str, Any]) -> dict[str, float]:
 
 def main() -> None:
     model = {"w": np.zeros(1)}
-    state: dict[str, float] = {}
+    state: dict[str, Any] = {}
+    if Path("edited").exists():
+        state["control"] = np.zeros(3)
     with comlad.join(model, evaluate=evaluate, state=state) as run:
         with Path("starts").open("a", encoding="utf-8") as file:
             print(run.id, run.name, file=file)

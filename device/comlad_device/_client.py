@@ -94,8 +94,8 @@ class _Joined(NamedTuple):
     welcome: Welcome
 
 
-class _NewVersionError(Exception):
-    """A fresh script has a different version, which only a new stream can announce."""
+class _ChangedScriptError(Exception):
+    """A fresh script has a different version or state, so the device must join again."""
 
 
 class _UnknownStateError(Exception):
@@ -169,6 +169,7 @@ class Client:
     # With a ledger, the group is kept. It caches its last reply, so resending costs no privacy.
     _protected_group: DeviceGroup | None = None
     _history: StateHistory = field(default_factory=StateHistory)
+    _history_signature = ""  # that of the script whose states are in `_history`
     _files: StateFiles | None = None
     _has_loaded_states: bool = False  # true after the first attempt to load this run's state files
     _committed: CommittedStates | None = None  # only if audits need the devices' states
@@ -222,6 +223,10 @@ class Client:
     def _script_version(self) -> str:
         return "" if self.script is None else self.script.version
 
+    @property
+    def _script_signature(self) -> str:
+        return "" if self.script is None else self.script.snapshots.signature
+
     async def deliver_last_reply(self) -> None:
         """Let the server receive the reply that the script sent just before it left the run."""
         if self.script is not None and self.script.has_answered:
@@ -254,7 +259,7 @@ class Client:
                     return await self._train(channel, connector)
                 except grpc.aio.AioRpcError as error:
                     self._handle_rpc_error(error, connector)
-                except (_NewVersionError, _UnknownStateError, ModelMismatchError) as error:
+                except (_ChangedScriptError, _UnknownStateError, ModelMismatchError) as error:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
@@ -458,8 +463,7 @@ class Client:
             arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
 
-        if not self._has_loaded_states:
-            self._load_states(welcome)
+        self._load_states(welcome)
         if self.reports:
             group = _with_evaluator(group, welcome, own_data)
 
@@ -564,11 +568,12 @@ class Client:
         assert self._joined is not None
         stage = self._joined.group.method.local
         assert isinstance(stage, ScriptUpdate)
-        previous_version = self._script_version
+        previous = (self._script_version, self._script_signature)
         self.script = None
         self._welcome_script(self._joined.welcome, stage)
-        if self._script_version != previous_version:
-            raise _NewVersionError("the fresh script has a different version")
+        if (self._script_version, self._script_signature) != previous:
+            self._joined = None
+            raise _ChangedScriptError("the fresh script differs from the previous one")
 
     def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
@@ -592,8 +597,15 @@ class Client:
 
     def _load_states(self, run: Welcome) -> None:
         """Continue from the states that an earlier process has saved, if any."""
+        signature = self._script_signature
+        if signature != self._history_signature:  # the states do not fit, so they count as lost
+            self._close_files()
+            self._history = StateHistory()
+            self._history_signature = signature
+        if self._has_loaded_states:
+            return
+
         self._has_loaded_states = True
-        signature = "" if self.script is None else self.script.snapshots.signature
         self._files = open_state_files(self.state, run, signature)
         if self._files is not None:
             self._history = self._files.load()

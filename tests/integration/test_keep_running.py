@@ -110,6 +110,17 @@ class TestChangedSettings:
         assert len(started_scripts()) == 2
         assert summary["faults"]["missing"] == 0
 
+    def test_a_fresh_script_that_cannot_use_the_state_reports_its_loss(self) -> None:
+        address = free_address()
+        with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
+            stop_in_round_2(experiment(step=1), address)
+            Path("edited").touch()
+            _, summary = finish(experiment(step=10), address)
+            assert device.wait(PATIENCE_S) == 0, site_log()
+
+        assert summary["lost_states"]
+        assert "has lost its state after round 1" in site_log()
+
     def test_a_directly_started_script_that_keeps_the_old_value_fails(self) -> None:
         address = free_address()
         with site(address, *SCRIPT, "early") as script:
