@@ -20,6 +20,7 @@ import comlad
 from comlad.errors import ComladError
 from comlad.runs import RunReader
 from comlad_lab.replay import replay_run
+from comlad_lab.study._run_result import read_run
 from comlad_lab.text import describe_summary
 
 pytestmark = pytest.mark.integration
@@ -164,6 +165,25 @@ class TestChangedSettings:
         else:
             with raises("conflict", "--replay"):
                 replay_run(reader, None)
+
+
+def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_result() -> None:
+    script = """if True:
+        import numpy as np, comlad
+        model = {"w": np.zeros(1)}
+        with comlad.join(model, evaluate=lambda m: {"loss": np.exp(m["w"][0])}, version="1") as run:
+            for round in run:
+                model["w"] += 400
+                round.send(samples=1)
+    """
+    tables = experiment() | {"evaluation": {"every": 1}}
+    tables["devices"]["command"] = [sys.executable, "-c", script]
+    comlad.run(tables, out="out", progress=False)
+
+    _, result = read_run(Path("out"))
+
+    assert "the site metrics end after 1 of 4 rounds" in str(result.failure)
+    assert result.script_versions == ["1"]
 
 
 @pytest.mark.long

@@ -231,6 +231,16 @@ class Report:
         if partial_runs:
             yield "Runs whose last site metrics do not cover all sites:", partial_runs
 
+        finished = self.results.finished
+        unscored_runs = list(self._lines_by_message(_describe_last_score))
+        if unscored_runs and not all(map(_describe_last_score, finished)):
+            yield "Runs without metrics of their final model:", unscored_runs
+        # The cache key of any other run covers its scripts, so they differ only on purpose.
+        versions = {tuple(run.script_versions) for run in finished}
+        if self.results.study.sites is not None and len(versions) > 1:
+            lines = self._lines_by_message(lambda run: ", ".join(run.script_versions))
+            yield "The sites ran different versions of the script in these runs:", list(lines)
+
     def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
         # The affected seeds, indexed as `affected[message][variant]`.
         affected: dict[str, dict[str, list[str]]] = {}
@@ -390,3 +400,10 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
 
 def _bold(text: str) -> str:
     return f"**{text}**"
+
+
+def _describe_last_score(run: RunResult) -> str | None:
+    """Say how old the last metrics of a finished run are; None if they are those of its end."""
+    if run.failure is not None or run.rounds[-1] >= run.closed:
+        return None
+    return f"measured after {run.rounds[-1]} of {run.closed} rounds"

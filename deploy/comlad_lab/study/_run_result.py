@@ -100,6 +100,7 @@ class RunResult:
         versions: The versions of the libraries, as in summary.json.
         partial_coverage: The sites that the last site metrics cover, such as "2 of 3 sites". It is
             empty if they cover all sites.
+        script_versions: The distinct versions that the sites' scripts have reported, sorted.
     """
 
     rounds: Sequence[int] = ()
@@ -124,6 +125,7 @@ class RunResult:
     closed: int = 0
     versions: Mapping[str, str] = field(default_factory=dict)
     partial_coverage: str = ""
+    script_versions: Sequence[str] = ()
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -441,14 +443,17 @@ class Evaluations:
         audit = summary.get("audit", {})
         weight_warnings = summary.get("weights", {}).get("warnings", ())
         exclusions = [finding for finding in audit.get("caught", ()) if finding["out"]]
+        script_versions = {row["version"] for row in summary.get("site_table", ())}
+        curve = self._curve(metrics_from_json(summary["initial"]))
         return RunResult.of_curve(
-            self._curve(metrics_from_json(summary["initial"])),
+            curve,
             bytes=summary["bytes"],
             overhead=summary.get("overhead", {}),
             devices=devices_in_a_round(summary),
             model_sha256=summary["model_sha256"],
             skipped=summary.get("skipped", {"rounds": 0})["rounds"],
-            failure=summary.get("stopped"),
+            failure=summary.get("stopped") or self._interruption_of(curve),
+            script_versions=sorted(script_versions - {""}),
             partial_coverage=_partial_coverage(sites or {}),
             warnings=[*weight_warnings, *summary.get("warnings", ())],
             caught=[[finding["device"], finding["round"]] for finding in exclusions],
@@ -459,6 +464,23 @@ class Evaluations:
             is_simulated="simulated_seconds" in summary,
             closed=summary["rounds"],
             versions=summary["versions"],
+        )
+
+    def _interruption_of(self, curve: Sequence[CurvePoint]) -> str | None:
+        """Describe site metrics that stop early, so that the last ones cannot pass as the result.
+
+        Sites omit numbers that are not finite. A script that scores only inside its loop misses the
+        final model, so the last gap may be as long as the others.
+        """
+        if self._server_points or not self._site_points:
+            return None
+        rounds = [point.rounds for point in curve]
+        longest_gap = max(np.diff(rounds), default=1)
+        if self._latest.rounds - rounds[-1] <= longest_gap:
+            return None
+        return (
+            f"the site metrics end after {rounds[-1]} of {self._latest.rounds} rounds; the model "
+            "may have diverged, or too few sites have reported"
         )
 
     def _add_site_metrics(self, combined: Mapping[str, float]) -> None:

@@ -1,13 +1,17 @@
 """`comlad study --listen`: what it refuses, and how it caches. test_federation.py runs one."""
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cluster import run_comlad
-from study_samples import AXES, EXPERIMENT
+from study_samples import AXES, EXPERIMENT, result
 
 from comlad.errors import ConfigError
 from comlad_lab.study import Changes, RunOptions
+from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._report import Report
 from comlad_lab.study._runner import Runner
 from comlad_lab.study._sites import WaitingSites
 
@@ -54,6 +58,28 @@ def test_never_reuses_a_simulation_as_a_result_of_the_sites(tmp_path: Path) -> N
 
     assert {job.key for job in local.jobs}.isdisjoint(job.key for job in federated.jobs)
     assert all(job.out == tmp_path / "out" / "runs" / job.key for job in federated.jobs)
+
+
+@pytest.mark.parametrize(
+    ("difference", "caveat"),
+    [
+        ({}, None),
+        ({"script_versions": ["2.0"]}, "- b (seed 0): 2.0"),
+        ({"closed": 1000}, "- b (seed 0): measured after"),
+    ],
+)
+def test_lists_runs_that_are_not_comparable(
+    tmp_path: Path, difference: dict[str, Any], caveat: str | None
+) -> None:
+    file = tmp_path / "study.toml"
+    file.write_text(EXPERIMENT + "[axis.x]\na = {}\nb = { rounds = 7 }")
+    study = Changes(seed=0, sites=SITES).read(file)
+    usual = replace(result(loss=[2.0, 1.0]), script_versions=["1.0"])
+    runs = {("a",): [usual], ("b",): [replace(usual, **difference)]}
+
+    page = Report(StudyResults(study, runs), "comlad study").markdown()
+
+    assert caveat in page if caveat else "(seed 0)" not in page
 
 
 @pytest.mark.parametrize(("quorum", "warns"), [(6, False), (5, True)])
