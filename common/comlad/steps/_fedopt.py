@@ -1,7 +1,8 @@
 """FedAdam and FedYogi, the adaptive server optimizers of federated learning.
 
 Reddi et al., "Adaptive Federated Optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2. The
-aggregate g_t is the paper's −Δ_t, and the learning rate γ_t is its η.
+aggregate g_t is the paper's −Δ_t, and the learning rate γ_t is its η. Early arXiv versions square
+the first moment instead of Δ_t; the authors have corrected that as a typo.
 """
 
 from dataclasses import dataclass
