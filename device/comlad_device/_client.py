@@ -299,11 +299,13 @@ class Client:
                 raise MessageError(reason, key="event", code="unexpected")
 
             stream.token = response.welcome.token
-            if self._joined is not None and response.welcome.HasField("resume"):
-                await self._resume(stream, connector, self._joined, response.welcome.resume)
+            joined = self._joined
+            if joined is not None and response.welcome.HasField("resume"):
+                await self._resume(stream, connector, joined, response.welcome.resume)
             else:
-                self._joined = await self._join(stream, connector, response.welcome)
-            return await self._reply_to_rounds(stream, self._joined)
+                joined = await self._join(stream, connector, response.welcome)
+                self._joined = joined
+            return await self._reply_to_rounds(stream, joined)
 
     async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
         decoder = joined.decoder

@@ -140,8 +140,8 @@ class TestChangedSettings:
         tables["devices"]["command"] = [*SCRIPT, "early", "decay"]
         comlad.run(tables, out="out", progress=False)
 
+        changes = {"rounds": 3, "script.step": 10}
         with pytest.raises(ComladError, match="was computed from the old value"):
-            changes = {"rounds": 3, "script.step": 10}
             comlad.run(tables, changes, out="out", resume=True, progress=False)
 
         resumed = comlad.run(tables, {"rounds": 3}, out="out", resume=True, progress=False)

@@ -77,7 +77,7 @@ def test_lists_runs_that_are_not_comparable(
     usual = replace(result(loss=[2.0, 1.0]), script_versions=["1.0"])
     runs = {("a",): [usual], ("b",): [replace(usual, **difference)]}
 
-    page = Report(StudyResults(study, runs), "comlad study").markdown()
+    page = Report(StudyResults(study, runs), "comlad study").page()
 
     assert caveat in page if caveat else "(seed 0)" not in page
 
