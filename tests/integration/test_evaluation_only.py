@@ -115,7 +115,9 @@ def test_names_a_site_without_metrics() -> None:
     assert run(scripts("silent-0"), "out") == 0
 
     warnings = summary_in(Path("out"))["warnings"]
-    assert "covers 1 of 2 sites, because device 0 reported no metrics" in warnings[0]
+    assert [warning for warning in warnings if "of 2 sites" in warning] == [
+        "the final site metrics cover only 1 of 2 sites, without device 0"
+    ]
 
 
 @pytest.mark.parametrize(

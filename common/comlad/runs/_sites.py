@@ -34,6 +34,8 @@ class SiteRow(NamedTuple):
         device: The device id.
         name: Its entry in [devices] names; empty if it has none.
         is_retired: Whether it is in [devices] retired.
+        has_left: Whether its script has ended or it has disconnected, and a later step has lacked
+            its update. It is false again once the site is back.
         counted: The number of rounds whose step has used its update. Skipped rounds, and rounds
             that a rollback has discarded, do not count.
         last_counted: The last of these rounds.
@@ -46,6 +48,7 @@ class SiteRow(NamedTuple):
     device: int
     name: str = ""
     is_retired: bool = False
+    has_left: bool = False
     counted: int = 0
     last_counted: int | None = None
     samples: int | None = None
@@ -89,6 +92,7 @@ class SiteTable:
         # The absence of a banned device or a simulated attacker is no surprise.
         attackers = frozenset() if devices.redraw else byzantine_devices(devices, seed)
         self._expected = participating - attackers
+        self._has_final_metrics = totals.sites.get("rounds") == totals.rounds
         self.rows = [self._row(device) for device in range(totals.devices)]
 
     def coverage(self) -> dict[str, Coverage]:
@@ -96,6 +100,15 @@ class SiteTable:
         samples = {device: self.rows[device].samples for device in self._active}
         reporters = self._totals.sites.get("reporters", {})
         return {name: Coverage.of_sites(devices, samples) for name, devices in reporters.items()}
+
+    def uncovered(self) -> frozenset[int]:
+        """The sites that were asked for the latest site metrics, but have reported none of them."""
+        totals = self._totals
+        reporters = totals.sites.get("reporters")
+        asks_everybody = self._devices.per_round is None and not self._devices.max_staleness
+        if not reporters or not (self._has_final_metrics or asks_everybody):
+            return frozenset()
+        return self._expected.difference(reporters[self._widest_metric()])
 
     def add_to(self, summary: dict[str, Any]) -> None:
         """Add the table, the coverage and the warnings to the contents of summary.json."""
@@ -130,6 +143,7 @@ class SiteTable:
             device=device,
             name=self._devices.name_of(device),
             is_retired=device in self._retired,
+            has_left=device in sites.disconnected and device in sites.missed,
             counted=totals.counted[device] - sites.discarded.get(device, 0),
             last_counted=sites.last_counted.get(device),
             samples=totals.claimed[device].get("samples"),
@@ -182,16 +196,17 @@ class SiteTable:
         if is_over:
             threshold = min(threshold, _LARGE_MISSED_SHARE * steps)
         for device, missed in totals.site_totals.missed.items():
-            has_left = device in totals.site_totals.disconnected
-            if device in self._expected and (has_left or missed >= threshold):
+            if device in self._expected and (self.rows[device].has_left or missed >= threshold):
                 yield device
 
     def _final_failure_warning(self) -> str:
-        """Name the scripts that failed with the final model, unless a restart has evaluated it."""
+        """Name the scripts that failed with the final model, unless the coverage names them."""
+        already_named = self.uncovered() if self._has_final_metrics else ()
         texts = []
         for row in self.rows:
             failure = row.failure
-            if self._totals.claimed[row.device].get("round") == self._totals.rounds:
+            has_evaluated = self._totals.claimed[row.device].get("round") == self._totals.rounds
+            if has_evaluated or row.device in already_named:
                 continue
             if failure and failure.round is None and FailureReason(failure.reason).ends_script:
                 texts.append(f"{name_sites([row.device], self._devices)}: {failure.reason}")
@@ -201,33 +216,24 @@ class SiteTable:
 
     def _coverage_warning(self) -> str:
         """Name the sites that the latest site metrics do not cover."""
-        totals = self._totals
-        reporters = totals.sites.get("reporters")
-        if not reporters:
-            return ""
-        is_final = totals.sites["rounds"] == totals.rounds
-        asks_everybody = self._devices.per_round is None and not self._devices.max_staleness
-        if not is_final and not asks_everybody:
-            return ""
-
-        # Describe the metric with the widest coverage: a single site can invent further metrics.
-        metric = max(reporters, key=lambda name: len(reporters[name]))
-        missing = self._expected.difference(reporters[metric])
+        missing = self.uncovered()
         if not missing:
             return ""
-        evaluation = "final" if is_final else "latest"
+        evaluation = "final" if self._has_final_metrics else "latest"
+        coverage = self.coverage()[self._widest_metric()]
         warning = (
-            f"the {evaluation} site metrics cover only {self.coverage()[metric]}, "
+            f"the {evaluation} site metrics cover only {coverage}, "
             f"without {name_sites(missing, self._devices)}"
         )
 
-        former = [device for device in missing if "metrics" in totals.claimed[device]]
-        if former:
-            warning += (
-                f"; earlier values include {name_sites(former, self._devices)}, so an improvement "
-                "may only reflect the change of sites"
-            )
+        if any("metrics" in self._totals.claimed[device] for device in missing):
+            return f"{warning}; an improvement may only reflect the change of sites"
         return warning
+
+    def _widest_metric(self) -> str:
+        """The site metric with the most reporters. A single site can invent further metrics."""
+        reporters: Mapping[str, list[int]] = self._totals.sites["reporters"]
+        return max(reporters, key=lambda name: len(reporters[name]))
 
     def _retirement_warning(self) -> str:
         """Name the retired sites that earlier site metrics have covered."""

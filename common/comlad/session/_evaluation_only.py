@@ -3,10 +3,9 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
-from comlad.config import format_ids
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
-from comlad.runs import SiteEvaluation
+from comlad.runs import SiteEvaluation, name_sites
 
 _HOW_TO_REPORT = (
     "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
@@ -38,17 +37,12 @@ def judge_evaluation(
         reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
         return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
 
-    warnings = []
-    if silent:
-        warnings.append(
-            f"the evaluation covers {len(sites.reports)} of {devices.member_count} sites, because "
-            f"{_name(silent)} reported no metrics; to require all, set [devices] quorum = "
-            f"{devices.member_count}"
-        )
+    warnings = []  # `SiteTable` names the sites without metrics, as in any run
     personalized = sites.reports.keys() & set(with_local_tensors)
     if personalized:
+        names = name_sites(personalized, devices)
         warnings.append(
-            f"the evaluated model lacks the keep_local tensors of {_name(personalized)}; the "
+            f"the evaluated model lacks the keep_local tensors of {names}; the "
             "metrics are those of untrained tensors, unless each script loads its own"
         )
     return EvaluationVerdict(failure=None, warnings=warnings)
@@ -64,12 +58,7 @@ def _shortfall(sites: SiteEvaluation, devices: Devices, silent: set[int]) -> str
         return f"{coverage}, but the quorum is {devices.quorum}"
     required = silent.intersection(devices.always_await)
     if required:
-        return f"{_name(required)} of [devices] always_await reported no metrics"
+        return f"{name_sites(required, devices)} of [devices] always_await reported no metrics"
     if not sites.combined():
         return f"no metric has the {2 * sites.f + 1} reports that f = {sites.f} requires"
     return None
-
-
-def _name(devices: Collection[int]) -> str:
-    noun = "devices" if len(devices) > 1 else "device"
-    return f"{noun} {format_ids(devices)}"

@@ -38,7 +38,12 @@ class SelectionWarnings:
             logger.warning("%s", _describe_ignored(selection))
 
     def at_end(
-        self, selection: Selection, names: Collection[str], *, has_unscored_rounds: bool
+        self,
+        selection: Selection,
+        names: Collection[str],
+        *,
+        has_unscored_rounds: bool,
+        already_named: Collection[int] = (),
     ) -> list[str]:
         """The warnings for the summary.
 
@@ -46,6 +51,8 @@ class SelectionWarnings:
             selection: The selection after the reports on the final model.
             names: The names of the latest combined site metrics.
             has_unscored_rounds: True if the run has rounds, but none of them had a score.
+            already_named: The sites that another warning names as missing from the best model's
+                metrics.
         """
         best = selection.best
         if selection.site_metric is None:
@@ -62,7 +69,8 @@ class SelectionWarnings:
         warnings = []
         if selection.ignored:
             warnings.append(_describe_ignored(selection))
-        if absent := selection.scorers.difference(best.by_device):
+        absent = selection.scorers.difference(best.by_device)
+        if absent.difference(already_named):
             warnings.append(
                 f"the score of best/ covers {len(best.by_device)} of the {len(selection.scorers)} "
                 f"sites that scored models, and lacks {_name(absent)}; to score it at all sites, "

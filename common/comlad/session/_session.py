@@ -560,17 +560,21 @@ class Session:
             summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
-        SiteTable(totals, self.coordinator.devices, self.method.seed).add_to(summary)
+        sites = SiteTable(totals, self.coordinator.devices, self.method.seed)
+        sites.add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
             return summary
 
         if self._stops_early:
             summary["stopped_early"] = True
+        best = recorded.selection.best
+        is_best_latest = best is not None and best.rounds == totals.sites.get("rounds")
         warnings = self._selection_warnings.at_end(
             recorded.selection,
             names=totals.sites.get("metrics", ()),
             has_unscored_rounds=totals.rounds > 0 and self._selection.best is None,
+            already_named=sites.uncovered() if is_best_latest else (),
         )
         if warnings:
             summary["warnings"] = [*summary.get("warnings", ()), *warnings]

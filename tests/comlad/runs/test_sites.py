@@ -6,6 +6,7 @@ from run_events import round_event
 
 from comlad.coordinator import Devices
 from comlad.errors import ConfigError
+from comlad.method import Failure, FailureReason
 from comlad.runs import (
     Coverage,
     RunState,
@@ -89,6 +90,18 @@ class TestRows:
         assert crashed.failure == ("exception", 1, "oops")
         assert returned.failure == ("disconnected", 5, "")
 
+    @pytest.mark.parametrize(
+        ("next_round", "has_left"), [({}, False), (failed(1, "disconnected"), True)]
+    )
+    def test_tell_a_restart_from_an_end_just_after_an_update(
+        self, next_round: Line, has_left: bool
+    ) -> None:
+        killed_but_counted = {"failures": {"1": {"reason": "signal"}}}
+
+        row = table_of(totals_of(killed_but_counted, next_round)).rows[1]
+
+        assert (row.has_left, row.failure) == (has_left, ("signal", 0, ""))
+
     def test_show_the_capped_weight_beside_the_claimed_samples(self) -> None:
         totals = totals_of({"claimed": {"samples": SAMPLES}, "weights": SAMPLES | {"0": 100}}, {})
 
@@ -125,9 +138,20 @@ class TestWarnings:
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
             "the final site metrics cover only 2 of 3 sites with 40% of the samples, without "
-            "device 0 (Lyon); earlier values include device 0 (Lyon), so an improvement may only "
-            "reflect the change of sites",
+            "device 0 (Lyon); an improvement may only reflect the change of sites",
         ]
+
+    @pytest.mark.parametrize("evaluating", [(), (1, 2)])
+    def test_name_a_failed_final_evaluation_once(self, evaluating: tuple[int, ...]) -> None:
+        totals = totals_of(reported(0, 0, 1, 2))
+        reports = dict.fromkeys(evaluating, SiteReport(1, {"accuracy": 0.95}))
+        totals.add_reports(1, reports, {"accuracy": 0.95} if reports else {})
+        totals.site_totals.add_failure(0, Failure(FailureReason.EXCEPTION), round=None)
+
+        (warning,) = table_of(totals).warnings()
+
+        assert "final" in warning
+        assert "device 0" in warning
 
     @pytest.mark.parametrize(
         ("last_rounds", "warns"),

@@ -129,6 +129,16 @@ def test_compares_samples_of_the_sites_but_states_the_coverage() -> None:
     assert "covers 2 of the 3 sites" in warnings_about(selection)
 
 
+def test_does_not_repeat_the_coverage_of_the_final_model() -> None:
+    selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
+
+    warnings = SelectionWarnings().at_end(
+        selection, ["dice"], has_unscored_rounds=False, already_named={0}
+    )
+
+    assert warnings == []
+
+
 def test_warns_once_during_a_run_of_a_metric_that_never_arrives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
