@@ -168,6 +168,7 @@ class TrainingService:
             with self._peers.admitted(context, "device") as call:
                 join = pb.TrainRequest(join=request.join)
                 devices = parse_join(join, experiment.devices.count, call.identity)
+                _check_not_retired(devices, experiment.devices.retired)
                 if not experiment.uses_scripts or len(devices) > 1:
                     reason = "only the training script of a single device can report a failure"
                     raise MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")

@@ -95,6 +95,9 @@ def test_a_script_gets_each_signal_once_and_delivers_its_last_update(
     assert not Path("continued").exists()
     wait_until(lambda: server.count("waiting") > 0, "a pause")
     assert [record.skipped for record in server.rounds()] == [None, None]
+    assert [event["reason"] for event in server.events if event["event"] == "site_failed"] == [
+        "signal"
+    ]
 
 
 @pytest.mark.parametrize("starts_device", [False, True], ids=["under a device", "on its own"])

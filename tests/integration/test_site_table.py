@@ -1,6 +1,5 @@
 """The operator learns what each site did, and each site learns what became of its updates."""
 
-import json
 import os
 import subprocess
 import sys
@@ -22,7 +21,8 @@ from comlad.wire import encode_failure_report
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
-# Each argument is a fault, "KIND:DEVICE:ROUND". Device 0 has the most samples and the worst score.
+# Each argument is a fault, "KIND:DEVICE:ROUND", which leaves a file and happens only once.
+# Device 0 has the most samples and the worst score.
 SCRIPT = """
 import os, sys, time
 from pathlib import Path
@@ -30,7 +30,11 @@ import numpy as np
 import comlad
 
 def has_fault(kind, round):
-    return f"{kind}:{run.device}:{round}" in sys.argv
+    fault = Path(f"{kind}:{run.device}:{round}")
+    if fault.name not in sys.argv or fault.exists():
+        return False
+    fault.touch()
+    return True
 
 model = {"w": np.zeros(2)}
 with comlad.join(model) as run:
@@ -39,16 +43,18 @@ with comlad.join(model) as run:
         round.report(score)
         model["w"] += np.nan if has_fault("nan", round.number) else 1
         if has_fault("raise", round.number):
-            raise KeyError("patient 17")
+            raise OSError("patient 17\\x1b[2J\\u202e</script>")
         if has_fault("kill", round.number):
             os.kill(os.getpid(), 9)
-        while has_fault("wait", round.number) and not Path("continue").exists():
-            time.sleep(0.01)
+        if has_fault("wait", round.number):
+            while not Path(f"continue:{run.device}").exists():
+                time.sleep(0.01)
         round.send(samples=100 if run.device else 700)
     if has_fault("raise", "final"):
         raise KeyError("patient 18")
     run.report(score)
 """
+DEVICE = ("-m", "comlad_device")
 
 
 @pytest.fixture(autouse=True)
@@ -66,7 +72,11 @@ def experiment(**devices: Any) -> dict[str, Any]:
 def run(engine: str, *faults: str, count: int, options: tuple[str, ...] = (), **keys: Any) -> Any:
     tables = experiment(count=count, command=["python", "train.py", *faults], **keys)
     Path("e.toml").write_text(tomli_w.dumps(tables))
-    run_comlad("run", "e.toml", "--engine", engine, "--out", engine, *options)
+    for fault in faults:
+        Path(fault).unlink(missing_ok=True)
+    done = run_comlad("run", "e.toml", "--engine", engine, "--out", engine, *options)
+    fails_at_the_end = any(fault.endswith("final") for fault in faults)
+    assert done.returncode == int(fails_at_the_end), done.stderr
     return summary_in(Path(engine))
 
 
@@ -111,7 +121,7 @@ def test_a_resumed_run_counts_repeated_rounds_once_and_reports_a_new_script() ->
     Path("train.py").write_text(f"{SCRIPT}# changed\n")
     earlier = min(Path("inprocess/checkpoints").glob("*2*"))
 
-    options = (f"--resume-from={earlier}", "--resume")
+    options = (f"--resume-from={earlier}", "--overwrite")
     summary = run("inprocess", count=2, options=options, names=["Lyon", "Oslo"])
 
     reader = RunReader(Path("inprocess"))
@@ -122,43 +132,62 @@ def test_a_resumed_run_counts_repeated_rounds_once_and_reports_a_new_script() ->
     assert any(f"to {rows[0]['version']} in round 2" in text for text in summary["warnings"])
 
 
-def test_the_server_and_the_sites_learn_why_updates_are_missing(tmp_path: Path) -> None:
+def forge_failure(address: str, device: int) -> grpc.StatusCode:
+    request = encode_failure_report([device], bytes(16), Failure(FailureReason.SIGNAL))
+    with grpc.insecure_channel(address) as channel:
+        report: Any = channel.unary_unary("/comlad.v1.TrainingService/ReportFailure")
+        with pytest.raises(grpc.RpcError) as refusal:
+            report(request)
+    return refusal.value.code()
+
+
+def test_the_server_learns_of_failures_that_a_restart_repairs(tmp_path: Path) -> None:
     Path("old.py").write_text(f"{SCRIPT}# old\n")
     Path("broken.py").write_text("import patient_19")
-    device = ("-m", "comlad_device")
+    restarting = (*DEVICE, "--keep-running")
     commands = {
-        0: (*device, "--share-errors", "--", sys.executable, "train.py", "raise:0:3"),
-        1: ("old.py", "raise:1:3"),
-        2: ("train.py", "wait:2:1"),
-        3: ("train.py",),
+        0: (*restarting, "--share-errors", "--", sys.executable, "train.py", "raise:0:1"),
+        1: (*restarting, "--", sys.executable, "old.py", "raise:1:1", "kill:1:2"),
+        2: ("train.py", "wait:2:0"),
     }
-    tables = experiment(count=5, quorum=1, deadline_s=5)
+    tables = experiment(count=4, retired=[3], quorum=3, too_few="wait")
     with serving(tables, tmp_path) as server, ExitStack() as stack:
-        with site(server.address, 4, *device, "--", sys.executable, "broken.py") as broken:
+        with site(server.address, 2, *DEVICE, "--", sys.executable, "broken.py") as broken:
             broken.communicate(timeout=PATIENCE_S)
-        sites = [stack.enter_context(site(server.address, i, *commands[i])) for i in commands]
-        rounds_file = tmp_path / "out/rounds.jsonl"
-        wait_until(lambda: len(rounds_file.read_text().splitlines()) >= 2, "two rounds")
-
-        forged = encode_failure_report([2], bytes(16), Failure(FailureReason.SIGNAL))
-        with grpc.insecure_channel(server.address) as channel:
-            report: Any = channel.unary_unary("/comlad.v1.TrainingService/ReportFailure")
-            with pytest.raises(grpc.RpcError) as lie:
-                report(forged)
-        Path("continue").touch()
+        for device, command in commands.items():
+            stack.enter_context(site(server.address, device, *command))
+        wait_until(Path("wait:2:0").exists, "the first round")
+        refusals = [forge_failure(server.address, device) for device in (2, 3)]
+        Path("continue:2").touch()
         summary = server.finish()
-        slow_log = sites[2].communicate(timeout=PATIENCE_S)[1]
 
-    reasons = [failure and failure[0] for failure in failures(summary)]
-    assert lie.value.code() == grpc.StatusCode.ALREADY_EXISTS
-    assert [reasons[device] for device in (0, 1, 2, 4)] == [
-        "exception",
-        "exception",
-        "late",
-        "exception",
+    rows = summary["site_table"]
+    assert refusals == [grpc.StatusCode.ALREADY_EXISTS, grpc.StatusCode.PERMISSION_DENIED]
+    assert failures(summary) == [
+        ("exception", 1, "OSError: patient 17\ufffd[2J\ufffd</script>"),
+        ("signal", 2, ""),
+        ("exception", 0, ""),
+        None,
     ]
-    assert failures(summary)[0][2] == "KeyError: 'patient 17'"
-    assert json.dumps(summary).count("patient") == 1  # only device 0 shares its errors
-    old_version = summary["site_table"][1]["version"]
-    assert any(f"script: {old_version} on device 1, " in text for text in summary["warnings"])
-    assert "round 1: the server did not use the update, because it is late" in slow_log
+    assert [(row["counted"], row["has_left"]) for row in rows[:3]] == [(4, False)] * 3
+    (warning,) = summary["warnings"]
+    assert f"script: {rows[1]['version']} on device 1, " in warning
+    assert server.log().count("patient") == 1  # only device 0 shares its errors
+    assert server.log().replace("\n", "").isprintable()
+
+
+def test_a_site_learns_that_its_update_was_late(tmp_path: Path) -> None:
+    tables = experiment(count=2, quorum=1, deadline_s=0.1, too_few="wait")
+    with (
+        serving(tables, tmp_path) as server,
+        site(server.address, 0, "train.py", "wait:0:0") as slow,
+    ):
+        wait_until(Path("wait:0:0").exists, "the first round")
+        with site(server.address, 1, "train.py", "wait:1:1"):
+            wait_until(lambda: server.rounds_closed() > 0, "the end of the first round")
+            Path("continue:0").touch()
+            assert slow.stderr is not None
+            notice = next(line for line in slow.stderr if "did not use" in line)
+
+    assert "round 0: the server did not use the update, because it is late" in notice
+    assert read_rounds(server.out)[0]["missing"] == [0]

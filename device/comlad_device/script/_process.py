@@ -16,7 +16,7 @@ import numpy as np
 from comlad.datasets import weights_by_samples
 from comlad.errors import ComladError, ConfigError
 from comlad.estimators import StateVectors
-from comlad.method import Failure, ScriptResult, ScriptUpdate, TrainedModel
+from comlad.method import Failure, FailureReason, ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
 from comlad.process.watchdog import kill_descendants
 from comlad.tensors import Array
@@ -397,8 +397,11 @@ class ScriptProcess:
         """Report how the script has ended. Rounds wait meanwhile, so the run cannot end first."""
         if failure is None:
             self.reports.close()
-        else:
-            self.reports.script_ended(failure)
+            return
+        # A script that handles a forwarded signal, or its launcher, exits in an ordinary way.
+        if self.may_be_saving and failure.reason == FailureReason.EXITED:
+            failure = failure._replace(reason=FailureReason.SIGNAL)
+        self.reports.script_ended(failure)
 
     def _end(self, reason: str) -> None:
         is_expected = self.has_final_model or self._is_outdated
