@@ -149,9 +149,10 @@ def _format_report(
 
     for line in _site_table(summary, status):
         print(line, file=stream)
-    print(file=stream)
 
-    _bytes_table(summary).print(console)
+    if status.rounds > 0:  # an evaluation has no replies, and no traffic in rounds
+        print(file=stream)
+        _bytes_table(summary).print(console)
     for line in _device_tables(summary, status):
         print(line, file=stream)
 
@@ -178,7 +179,7 @@ def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     byzantine = summary.get("configured_byzantine", ())
     table = partial(device_table, status, limit=_MAX_DEVICE_ROWS, marked=byzantine)
 
-    lines = ["", *table(["replies", "layers"])]
+    lines = ["", *table(["replies", "layers"])] if status.rounds > 0 else []
     if any(line.startswith("shared") for line in lines):
         lines.append("shared: bytes sent once for all devices of a process, such as the model")
     if byzantine:

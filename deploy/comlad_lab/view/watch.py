@@ -33,6 +33,7 @@ from comlad_lab.text import describe_layers
 
 if TYPE_CHECKING:  # rich is optional
     from rich.console import RenderableType
+    from rich.text import Text
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["WatchService"]
 _METHOD = f"/{_SERVICE.full_name}/Watch"
@@ -60,6 +61,7 @@ _HEADING_LINES = 2
 _TOTAL_LINES = 3
 _MAX_CAUGHT_LINES = 4
 _MAX_WARNING_LENGTH = 1000
+_WARNINGS_HEIGHT_DIVISOR = 4  # the warnings about sites take at most a quarter of the screen
 _SCRIPT_FAILURES = ("exception", "signal", "exited", "non-finite update", "skipped")
 
 # Called with each status, and with None when the connection is lost.
@@ -221,7 +223,8 @@ def _failures_text(status: RunStatus) -> str:
         failure = site.failure
         if failure is None or failure.reason not in _SCRIPT_FAILURES:
             continue
-        if failure.round is None or site.last_counted is None or site.last_counted < failure.round:
+        is_over = failure.round is None or device.connected is False
+        if is_over or site.last_counted is None or site.last_counted < (failure.round or 0):
             texts.append(f"device {site.device} ({failure.description})")
     return f"failed: {join_names(texts, max_count=3)}" if texts else ""
 
@@ -276,7 +279,8 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     )
 
     lines = [Text("   ".join(_metric_texts(status)))]
-    for warning in (*_site_warnings(status), _expiring_text(status), status.reason):
+    lines += _site_warning_lines(status, max_lines=height // _WARNINGS_HEIGHT_DIVISOR, width=width)
+    for warning in (_expiring_text(status), status.reason):
         if warning:
             lines.append(Text(warning, style="yellow"))
     for text in _caught_texts(status):
@@ -299,6 +303,19 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     for connection, color in _CONNECTION_COLORS.items():
         rows.highlight_words([f"  {connection}  "], color)
     return Group(head, *lines, headings, rows)
+
+
+def _site_warning_lines(status: RunStatus, max_lines: int, width: int) -> list["Text"]:
+    """The warnings about the sites. They are cut short if they would crowd out the table."""
+    from rich.text import Text
+
+    warnings = _site_warnings(status)
+    lines_each = max(max_lines // max(len(warnings), 1), 1)
+    lines = []
+    for warning in warnings:
+        wrapped = wrap(warning, width, max_lines=lines_each, placeholder=" …")
+        lines += [Text(line, style="yellow") for line in wrapped]
+    return lines
 
 
 def _progress_text(status: RunStatus) -> str:

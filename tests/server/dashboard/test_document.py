@@ -59,6 +59,14 @@ def served(root: Path, port: int = 0) -> Iterator[str]:
             is_over.set()
 
 
+def cells(browser: Browser, *headings: str) -> list[list[str]]:
+    """For each device, the text of the shown columns with these headings."""
+    shown = browser.texts("th:not([hidden])")
+    texts = browser.texts("tbody td:not([hidden])")
+    rows = [texts[start : start + len(shown)] for start in range(0, len(texts), len(shown))]
+    return [[row[shown.index(heading)] for heading in headings] for row in rows]
+
+
 def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     browser.open(write_dashboard(run.directory).as_uri())
 
@@ -66,8 +74,10 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%"]
     assert browser.texts("#totals dd")[3:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
-    assert rows[1].split("\t") == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
-    assert "1 reply rejected; 2 stray replies; last: too large" in rows[2]
+    measured = cells(browser, "Device", "State", "Distance", "Reply time", "Sent", "Received")
+    assert measured[1] == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
+    assert "1 reply rejected; 2 stray replies" in rows[2]
+    assert cells(browser, "Latest failure")[2] == ["rejected in round 1\ntoo large"]
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
 
@@ -117,6 +127,26 @@ def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
     assert shown.count(HOSTILE) >= 4
 
 
+def test_shows_the_table_of_sites_and_an_error_as_text(run: RunFiles, browser: Browser) -> None:
+    run.configure(devices={"count": 3, "names": ["Lyon", "<b>Oslo", ""]})
+    failures = {"1": {"reason": "exception", "text": HOSTILE}}
+    versions = {"0": "1.0", "1": "<img>"}
+    run.add({"missing": [1], "failures": failures, "script_versions": versions})
+
+    browser.open(write_dashboard(run.directory).as_uri())
+    name, counted, version, failure = cells(
+        browser, "Name", "Rounds counted", "Version", "Latest failure"
+    )[1]
+    browser.run("document.querySelector('[name=columns][value=measured]').click()")
+    browser.wait("!DISTANCE.heading.hidden")
+
+    assert (name, counted, version) == ("<b>Oslo", "3", "<img>")
+    assert failure.startswith("exception in round 3\n</script><img")
+    assert browser.run("document.querySelectorAll('img, b').length") == 0
+    assert "different versions" in browser.texts("#site-warnings li")[0]
+    assert "Version" not in browser.texts("th:not([hidden])")
+
+
 def test_shows_a_run_before_its_first_round(tmp_path: Path, browser: Browser) -> None:
     run = RunFiles(tmp_path)
     run.configure(devices={"count": 3, "byzantine": 1, "redraw": True})
@@ -138,7 +168,7 @@ def test_devices_that_were_never_asked_have_not_replied(run: RunFiles, browser: 
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    states = [state.split("\n")[0] for state in browser.texts("tbody td:nth-child(2)")]
+    states = [state.split("\n")[0] for (state,) in cells(browser, "State")]
     assert states == ["✓ replied", "✓ replied", "– no reply"]
 
 
@@ -219,7 +249,8 @@ def test_sorts_devices_with_the_keyboard(run: RunFiles, browser: Browser) -> Non
     browser.open(write_dashboard(run.directory).as_uri())
     browser.run("document.querySelector('#byzantine').focus()")
 
-    for key in ("Tab", "Tab", "Tab", "Tab", "Enter"):  # the table, and three of its headings
+    headings = browser.texts("th:not([hidden])").index("Distance") + 1
+    for key in ("Tab", *["Tab"] * headings, "Enter"):  # the table, and then its headings
         browser.press(key)
     browser.wait("document.querySelector('[aria-sort=descending]')")
 
@@ -313,7 +344,7 @@ def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Bro
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert [row.split("\t")[2:5] for row in browser.texts("tbody tr")] == [
+    assert cells(browser, "Share counted", "Staleness", "Mean staleness") == [
         ["100%", "0", "0.0"],
         ["66.7%", "2", "1.5"],
         ["0%", "–", "–"],

@@ -3,6 +3,7 @@
 // a thousand devices.
 
 const FEW_ROWS = 50;
+const FEW_COLUMNS = 10; // more than these do not fit, and are split into two sets
 let showsAll = false;
 let showsByzantine = false;
 
@@ -15,14 +16,9 @@ function condition(device, isRunOver) {
   if (device.rejected && !device.accepted) return ['✕ rejected', 4];
   if (device.missing && !device.accepted) return ['○ never replied', 3];
   if (!isRunOver && device.connected) return ['● connected', 0];
-  if (hasDroppedOut(device.site)) return ['○ dropped out', 3];
-  return device.accepted ? ['✓ replied', 0] : ['– no reply', 1]; // such as before the first round
-}
-
-/** Whether a site has stopped or disconnected since its update last counted. */
-function hasDroppedOut({ failure, last_counted: lastCounted }) {
-  const isGone = ['exception', 'signal', 'exited', 'disconnected'].includes(failure?.reason);
-  return isGone && hasValue(failure.round) && failure.round > (lastCounted ?? -1);
+  if (device.site.has_left) return ['○ dropped out', 3];
+  if (device.accepted) return ['✓ replied', 0];
+  return device.claimed.metrics ? ['✓ evaluated', 0] : ['– no reply', 1]; // such as with rounds = 0
 }
 
 function describeFailure({ reason, round }) {
@@ -68,6 +64,9 @@ function nameSiteColumns(devices) {
  * value.
  */
 const DEVICE = { name: 'Device', value: (device) => device.device, text: String };
+const NAME = {
+  name: 'Name', value: ({ site }) => site.name || null, text: (value) => value ?? '', className: 'name',
+};
 const STATE = { name: 'State', value: (device) => device.severity };
 const FAILURE = {
   name: 'Latest failure',
@@ -79,10 +78,7 @@ const DISTANCE = {
   name: 'Distance', value: (device) => device.distance, text: (value) => number(value, 3),
 };
 const countOrDash = (value) => (hasValue(value) ? count(value) : '–');
-const COLUMNS = [
-  DEVICE,
-  { name: 'Name', value: ({ site }) => site.name || null, text: (value) => value ?? '' },
-  STATE,
+const CONTRIBUTIONS = [
   {
     name: 'Rounds counted',
     hint: 'The rounds whose step used an update from this site, without rolled-back rounds',
@@ -121,6 +117,8 @@ const COLUMNS = [
     className: 'version',
   },
   FAILURE,
+];
+const MEASUREMENTS = [
   DISTANCE,
   { name: 'Reply time', value: (device) => device.seconds, text: milliseconds, isNumber: true },
   {
@@ -149,6 +147,7 @@ const COLUMNS = [
   { name: 'Sent', value: (device) => device.bytes.up.message, text: bytes, isNumber: true },
   { name: 'Received', value: (device) => device.bytes.down.message, text: bytes, isNumber: true },
 ];
+const COLUMNS = [DEVICE, NAME, STATE, ...CONTRIBUTIONS, ...MEASUREMENTS];
 const cellOf = (row, column) => row.children[COLUMNS.indexOf(column)];
 const order = { column: undefined, isDescending: false };
 
@@ -166,6 +165,24 @@ for (const column of COLUMNS) {
   };
 }
 find('headings').append(...COLUMNS.map((column) => column.heading));
+for (const input of document.querySelectorAll('[name=columns]')) input.onchange = () => render();
+
+/** The columns that have a value. If they are too many, only the selected set. */
+function shownColumns(devices) {
+  const columns = COLUMNS.filter((column) =>
+    devices.some((device) => hasValue(column.value(device))));
+  const isSplit = columns.length > FEW_COLUMNS;
+  find('column-sets').hidden = !isSplit;
+  if (!isSplit) return columns;
+
+  const [contributions, measurements] = document.querySelectorAll('[name=columns]');
+  if (!contributions.checked && !measurements.checked) {
+    const areSites = devices.some(({ site }) => site.name || site.version);
+    (areSites ? contributions : measurements).checked = true;
+  }
+  const omitted = contributions.checked ? MEASUREMENTS : CONTRIBUTIONS;
+  return columns.filter((column) => !omitted.includes(column));
+}
 
 function sorted(devices) {
   const { column, isDescending } = order;
@@ -186,10 +203,10 @@ function renderDevices({ experiment, status, byzantine }) {
     device.condition = text;
   }
   nameSiteColumns(devices);
-  const columns = COLUMNS.filter((column) =>
-    devices.some((device) => hasValue(column.value(device))));
+  const columns = shownColumns(devices);
   if (!order.column) {
-    order.isDescending = devices.length > FEW_ROWS && columns.includes(DISTANCE);
+    const hasDistances = devices.some((device) => hasValue(device.distance));
+    order.isDescending = devices.length > FEW_ROWS && hasDistances;
     order.column = order.isDescending ? DISTANCE : DEVICE;
   }
   for (const column of COLUMNS) {

@@ -32,6 +32,14 @@ function describe(experiment) {
 const roundsPerSecond = (status) =>
   (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
 
+function renderSiteWarnings(warnings) {
+  const list = find('site-warnings');
+  list.hidden = !warnings.length;
+  while (list.children.length > warnings.length) list.lastChild.remove();
+  while (list.children.length < warnings.length) list.append(element('li'));
+  warnings.forEach((text, i) => write(list.children[i], `${text[0].toUpperCase()}${text.slice(1)}.`));
+}
+
 function renderRun({ experiment, status, selection }) {
   const { state, rounds, closed_rounds: closed } = status;
   const fraction = rounds ? closed / rounds : Number(state === 'finished');
@@ -47,9 +55,7 @@ function renderRun({ experiment, status, selection }) {
   write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
-  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
-  write(find('site-warnings'), status.site_warnings.map(sentence).join('\n'));
-  find('site-warnings').hidden = !status.site_warnings.length;
+  renderSiteWarnings(status.site_warnings);
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;
   const mismatches = describeMismatchedBuilds(status.devices);
