@@ -102,7 +102,7 @@ def test_shows_staleness_only_in_asynchronous_runs() -> None:
 
 def test_keeps_room_for_the_sites_if_there_are_long_warnings() -> None:
     status = status_after(4, ready(0, 1, 2, 3), round_event(0, 4))
-    status = status._replace(site_warnings=["a long warning " * 30] * 3)
+    status = status._replace(site_warnings=("a long warning " * 30,) * 3)
     console = Console(file=StringIO(), width=80, record=True)
 
     console.print(status_table(status, height=24, width=80))
