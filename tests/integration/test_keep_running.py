@@ -176,7 +176,8 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
                 model["w"] += 400
                 round.send(samples=1)
     """
-    tables = experiment() | {"evaluation": {"every": 1}}
+    tables = experiment()
+    tables["evaluation"] = {"every": 1}
     tables["devices"]["command"] = [sys.executable, "-c", script]
     comlad.run(tables, out="out", progress=False)
 

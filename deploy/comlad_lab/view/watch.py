@@ -168,7 +168,7 @@ def status_line(status: RunStatus) -> str:
     up = readable_bytes(status.bytes["up"][layer])
     down = readable_bytes(status.bytes["down"][layer])
     parts = [
-        f"{status.name}: {status.state}, round {status.closed_rounds} of {status.rounds}",
+        f"{status.name}: {status.state}, {_progress_text(status)}",
         *_metric_texts(status),
         f"up {up}, down {down} ({layer})",
         _devices_text(status),
@@ -343,7 +343,7 @@ def _time_left(status: RunStatus) -> str:
 
 def _metric_texts(status: RunStatus) -> list[str]:
     texts = describe_covered(status.metrics, status.coverage)
-    if status.rounds_per_second is not None:
+    if status.rounds and status.rounds_per_second is not None:
         texts.append(f"{status.rounds_per_second:.1f} rounds/s")
     if status.checkpoint_round is not None:
         texts.append(f"checkpoint at round {status.checkpoint_round}")

@@ -75,7 +75,7 @@ def test_lists_runs_that_are_not_comparable(
     file.write_text(EXPERIMENT + "[axis.x]\na = {}\nb = { rounds = 7 }")
     study = Changes(seed=0, sites=SITES).read(file)
     usual = replace(result(loss=[2.0, 1.0]), script_versions=["1.0"])
-    runs = {("a",): [usual], ("b",): [replace(usual, **difference)]}
+    runs: Any = {("a",): [usual], ("b",): [replace(usual, **difference)]}
 
     page = Report(StudyResults(study, runs), "comlad study").page()
 

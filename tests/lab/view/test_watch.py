@@ -31,6 +31,12 @@ def test_describes_a_run_in_one_line() -> None:
     )
 
 
+def test_does_not_count_the_rounds_of_an_evaluation() -> None:
+    status = status_after(3)._replace(rounds=0)
+
+    assert "evaluation only" in status_line(status)
+
+
 def test_says_why_a_run_is_waiting() -> None:
     line = status_line(status_after(3, {"event": "waiting", "devices": [0, 2]}))
 
